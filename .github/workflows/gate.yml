@@ -8,15 +8,13 @@ concurrency:
   group: gate-${{ github.ref }}
   cancel-in-progress: true
 
-env:
-
 jobs:
   test:
     runs-on: ubuntu-24.04
     timeout-minutes: 60
     # The tests create namespaces and mounts, and need a first process that reaps orphans.
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       options: --privileged --init
       # The helper's tests need idmapped mounts, which the container's overlayfs lacks.
       volumes:

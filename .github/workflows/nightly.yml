@@ -7,8 +7,6 @@ on:
 permissions:
   contents: read
 
-env:
-
 jobs:
   list:
     runs-on: ubuntu-24.04
@@ -25,7 +23,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 180
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       options: --privileged --init
       volumes:
         - /tmp
@@ -60,7 +58,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 90
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       options: --privileged --init
     steps:
       - uses: actions/checkout@v5

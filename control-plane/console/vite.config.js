@@ -28,7 +28,6 @@ export default defineConfig({
   base: "/assets/",
   logLevel: "warn",
   plugins: [licenses],
-  esbuild: { legalComments: "none" },
   build: {
     outDir: "../dist",
     emptyOutDir: true,
@@ -36,12 +35,13 @@ export default defineConfig({
     assetsInlineLimit: 0,
     modulePreload: false,
     reportCompressedSize: false,
-    rollupOptions: {
+    rolldownOptions: {
       onwarn(warning, warn) {
         // Packages mark modules with "use client", which only matters to server components.
         if (!["MODULE_LEVEL_DIRECTIVE", "SOURCEMAP_ERROR"].includes(warning.code)) warn(warning);
       },
       output: {
+        comments: { legal: false },
         entryFileNames: "console.js",
         chunkFileNames: "[name].js",
         assetFileNames: ({ names: [name] }) =>

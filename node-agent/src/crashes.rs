@@ -53,8 +53,8 @@ pub(crate) fn take(journal: &Path) -> io::Result<Vec<SandboxId>> {
     };
     // Truncate in place, because the handler holds the file open.
     File::options().write(true).open(journal)?.set_len(0)?;
-    let ids = bytes.chunks_exact(size_of::<SandboxId>());
-    Ok(ids.filter_map(|id| SandboxId::try_from(id).ok()).collect())
+    let (ids, _) = bytes.as_chunks();
+    Ok(ids.iter().copied().map(SandboxId::from_bytes).collect())
 }
 
 /// Returns the sandbox that the calling task works for.

@@ -15,7 +15,6 @@ pub(crate) mod tests;
 pub(crate) mod vfio;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::convert::Infallible;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -192,9 +191,9 @@ impl Gpus {
     }
 
     /// Refreshes the inventory periodically. It stays unchanged while the helper is down.
-    pub(crate) async fn monitor(self: Arc<Self>) -> Infallible {
+    pub(crate) async fn monitor(self: Arc<Self>) -> ! {
         if self.isolation().is_none() {
-            return std::future::pending().await;
+            std::future::pending::<!>().await;
         }
         loop {
             let _ = tokio::time::timeout(REFRESH_INTERVAL, self.stale.notified()).await;

@@ -19,7 +19,6 @@ mod settings;
 pub(crate) mod siblings;
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -322,12 +321,12 @@ pub fn supervise(
     supervisors.spawn(crashes::scope(Some(guest.sandbox), async move {
         let exit = tokio::select! {
             exit = supervisor.until_exit(&guest, link, opened, waiting) => exit,
-            never = supervisor.forward_notices() => match never {},
-            never = supervisor.copy_log(&guest) => match never {},
-            never = supervisor.enforce_limits() => match never {},
-            never = guest.collect_events() => match never {},
-            never = rules => match never {},
-            never = supervisor.report_idleness(&guest) => match never {},
+            never = supervisor.forward_notices() => never,
+            never = supervisor.copy_log(&guest) => never,
+            never = supervisor.enforce_limits() => never,
+            never = guest.collect_events() => never,
+            never = rules => never,
+            never = supervisor.report_idleness(&guest) => never,
         };
 
         // A hibernation ends the VM too, and must report its outcome before the exit is reported.
@@ -544,13 +543,13 @@ impl GuestSupervisor {
         }
     }
 
-    async fn copy_log(&self, guest: &Guest) -> Infallible {
+    async fn copy_log(&self, guest: &Guest) -> ! {
         log::copy(guest, &self.log).await;
         std::future::pending().await
     }
 
     /// Forwards the latest notice to the core, at most once per [`NOTICE_INTERVAL`].
-    async fn forward_notices(&self) -> Infallible {
+    async fn forward_notices(&self) -> ! {
         let sandbox = self.sandbox;
         let run = self.run;
         let mut notices = self.served.notices.subscribe();

@@ -9,7 +9,6 @@
 mod api;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::convert::Infallible;
 use std::path::Path;
 use std::time::Duration;
 
@@ -43,11 +42,11 @@ pub async fn guard(
         until_done("ending the node's drain", async || DrainClient::load(config)?.cancel().await)
             .await;
         tracing::info!("guarding the node");
-        std::future::pending::<Infallible>().await
+        std::future::pending::<!>().await;
     };
     tokio::select! {
         () = stop => {}
-        never = resume => match never {},
+        () = resume => {}
     }
 
     // A node that has never joined has no sandboxes.

@@ -10,7 +10,6 @@ mod otlp;
 #[doc(hidden)] // internal
 pub mod store_dir;
 
-use std::convert::Infallible;
 use std::path::Path;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -107,7 +106,7 @@ pub async fn start_until(config: Config, stop: impl Future<Output = Exit>) -> an
     match (&helper, lease) {
         (Some(helper), Some(lease)) => tokio::select! {
             result = running => result,
-            never = lease::renew_forever(helper, lease) => match never {},
+            never = lease::renew_forever(helper, lease) => never,
         },
         _ => running.await,
     }
@@ -224,7 +223,7 @@ async fn run_until(
 
     // A warm node boots guests and builds templates ahead of the sandboxes that need them.
     let vms = if config.warm { executor.hypervisors.get(Isolation::Vm) } else { None };
-    let (stop_ready, stopped) = oneshot::channel::<Infallible>();
+    let (stop_ready, stopped) = oneshot::channel::<!>();
     let ready_pool = vms.map(|vms| {
         let stop = async { drop(stopped.await) };
         tokio::spawn(Arc::clone(&executor.ready).keep(Arc::clone(vms), stop))
@@ -235,7 +234,7 @@ async fn run_until(
         if let Some(vms) = vms {
             template_queue::run(vms.as_ref(), wanted).await;
         }
-        std::future::pending::<Infallible>().await
+        std::future::pending::<!>().await
     };
 
     let stop = async {
@@ -250,15 +249,15 @@ async fn run_until(
         result = driver.run(waiting, stop) => result,
         result = serve_metrics(&config, source) => result,
         result = join.run() => result.context("joining the cluster"),
-        never = collector.run() => match never {},
-        never = executor.rights.store_changes() => match never {},
-        never = executor.guests.follow_clock() => match never {},
-        never = Arc::clone(&executor).watch_disk(config.data_dir.clone()) => match never {},
-        never = templates => match never {},
-        never = Arc::clone(&executor.guests.usage).monitor() => match never {},
-        never = Arc::clone(&executor.gpus).monitor() => match never {},
-        never = Arc::clone(&executor.feeds.removed).sweep() => match never {},
-        never = Arc::clone(&executor.checkpoints).run() => match never {},
+        never = collector.run() => never,
+        never = executor.rights.store_changes() => never,
+        never = executor.guests.follow_clock() => never,
+        never = Arc::clone(&executor).watch_disk(config.data_dir.clone()) => never,
+        never = templates => never,
+        never = Arc::clone(&executor.guests.usage).monitor() => never,
+        never = Arc::clone(&executor.gpus).monitor() => never,
+        never = Arc::clone(&executor.feeds.removed).sweep() => never,
+        never = Arc::clone(&executor.checkpoints).run() => never,
     };
 
     // The work on checkpoints has just been cancelled. Let it resume the VMs that it had paused.

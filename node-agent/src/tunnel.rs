@@ -581,6 +581,10 @@ impl Tunnel {
     }
 
     /// Splices a client's stream to the guest, until both directions end or the pass is revoked.
+    #[expect(
+        clippy::result_large_err,
+        reason = "the caller answers on the stream that it gets back"
+    )]
     async fn to_guest(
         &self,
         sandbox: SandboxId,

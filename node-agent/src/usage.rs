@@ -5,7 +5,6 @@ mod ledger;
 mod metrics;
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::PathBuf;
 use std::sync::{Arc, Weak};
@@ -98,7 +97,7 @@ impl Usage {
     }
 
     /// Measures all sandboxes at an interval.
-    pub(crate) async fn monitor(self: Arc<Self>) -> Infallible {
+    pub(crate) async fn monitor(self: Arc<Self>) -> ! {
         loop {
             tokio::time::sleep(SAMPLE_INTERVAL).await;
             let sandboxes: Vec<SandboxId> = self.state().probes.keys().copied().collect();

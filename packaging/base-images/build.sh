@@ -11,7 +11,7 @@
 #
 # Needs mmdebstrap, and root or user namespaces. DEBIAN_MIRROR and DEBIAN_SECURITY_MIRROR override
 # the mirrors of this machine's apt, NODE_MIRROR the source of Node.js, and NPM_REGISTRY that of Yarn.
-# NODE_RELEASE, such as v24.24.0, replaces the newest release of Node.js.
+# NODE_RELEASE, such as v26.15.1, replaces the newest release of Node.js.
 set -euf
 here=$(cd "$(dirname "$0")" && pwd)
 cache=${XDG_CACHE_HOME:-$HOME/.cache}/towline-bases

@@ -116,30 +116,66 @@ macro_rules! id {
     };
 }
 
-id!(/// The id of a run set.
-    RunSetId, "set_");
-id!(/// The id of a sandbox.
-    SandboxId, "sbx_");
-id!(/// The id of a node.
-    NodeId, "node_");
-id!(/// The id of a cluster: one Raft group and its resources.
-    ClusterId, "cluster_");
-id!(/// The id of a command run in a sandbox.
-    ExecId, "exec_");
-id!(/// The id of a join token.
-    TokenId, "token_");
-id!(/// The id of a fork, shared by all clones of the same snapshot.
-    ForkId, "fork_");
-id!(/// The id of a checkpoint of a sandbox's disks.
-    CheckpointId, "ckpt_");
-id!(/// The id of a named disk.
-    DiskId, "disk_");
-id!(/// The id of a share.
-    ShareId, "share_");
-id!(/// The id of a ticket.
-    TicketId, "ticket_");
-id!(/// The id of a sync session between a folder and a sandbox.
-    SyncSessionId, "sync_");
+id!(
+    /// The id of a run set.
+    RunSetId,
+    "set_"
+);
+id!(
+    /// The id of a sandbox.
+    SandboxId,
+    "sbx_"
+);
+id!(
+    /// The id of a node.
+    NodeId,
+    "node_"
+);
+id!(
+    /// The id of a cluster: one Raft group and its resources.
+    ClusterId,
+    "cluster_"
+);
+id!(
+    /// The id of a command run in a sandbox.
+    ExecId,
+    "exec_"
+);
+id!(
+    /// The id of a join token.
+    TokenId,
+    "token_"
+);
+id!(
+    /// The id of a fork, shared by all clones of the same snapshot.
+    ForkId,
+    "fork_"
+);
+id!(
+    /// The id of a checkpoint of a sandbox's disks.
+    CheckpointId,
+    "ckpt_"
+);
+id!(
+    /// The id of a named disk.
+    DiskId,
+    "disk_"
+);
+id!(
+    /// The id of a share.
+    ShareId,
+    "share_"
+);
+id!(
+    /// The id of a ticket.
+    TicketId,
+    "ticket_"
+);
+id!(
+    /// The id of a sync session between a folder and a sandbox.
+    SyncSessionId,
+    "sync_"
+);
 
 fn encode(bytes: &[u8; 16]) -> String {
     let mut value = u128::from_be_bytes(*bytes);

@@ -5,7 +5,7 @@ const server = require("http2").createServer(({ headers: { authorization } }, re
   const isRight = authorization === `Bearer ${fs.readFileSync("token")}`;
   response.end(`${isRight ? "authorised" : "unauthorised"} ${authorization}`);
 });
-// The handshake must fail without HTTP/2, which `createSecureServer` does not ensure in Node.js 18.
+// The handshake itself must fail if the client does not offer HTTP/2.
 const ALPNCallback = ({ protocols }) => protocols.find((protocol) => protocol === "h2");
 require("tls")
   .createServer({ ...keys, ALPNCallback }, (socket) => server.emit("connection", socket))

@@ -12,22 +12,10 @@ import harness
 from harness import run
 
 POSTGRES = "/usr/lib/postgresql/15"
-# Debian's Node.js keeps some built-in modules, and the dependencies of npm, in this directory.
-DEBIAN_NODE_MODULES = Path("/usr/share/nodejs")
-EXTERNAL_BUILTINS = ["acorn", "acorn-walk", "cjs-module-lexer", "undici"]
 
 
 def libraries(program):
     return [word for word in run("ldd", program, check=False).out.split() if word.startswith("/") and word[-1] != ":"]
-
-
-def node_modules(programs, trees):
-    """Returns the directories that Debian's Node.js and npm need, if they are among `programs` and `trees`."""
-    if DEBIAN_NODE_MODULES / "npm" in map(Path, trees):
-        return [path for path in DEBIAN_NODE_MODULES.iterdir() if path.name != "npm"]
-    if any("libnode.so" in library for program in programs for library in libraries(program)):
-        return [DEBIAN_NODE_MODULES / module for module in EXTERNAL_BUILTINS]
-    return []
 
 
 def build(name, programs=(), trees=(), files=None, config=None, architecture="amd64"):
@@ -45,7 +33,7 @@ def build(name, programs=(), trees=(), files=None, config=None, architecture="am
 
     layer = io.BytesIO()
     with tarfile.open(fileobj=layer, mode="w") as archive:
-        for tree in [*trees, *node_modules(programs, trees)]:
+        for tree in trees:
             archive.add(tree)
         for path, content in contents.items():
             content = content.encode() if isinstance(content, str) else content

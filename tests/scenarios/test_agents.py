@@ -5,6 +5,7 @@ import json
 import os
 import re
 import shlex
+import shutil
 import subprocess
 import tomllib
 import unittest
@@ -246,12 +247,12 @@ class OwnAgent(Case):
 @functools.cache
 def node_image():
     """Imports an image with Node.js and npm, which has none of this machine's settings."""
-    npm = Path("/usr/bin/npm").resolve()
+    node, npm = shutil.which("node"), Path(shutil.which("npm")).resolve()
     libraries = [f"/lib/x86_64-linux-gnu/lib{name}" for name in ["rt.so.1", "util.so.1", "resolv.so.2"]]
     files = {"/usr/bin/npm": f'#!/bin/sh\nexec node {npm} "$@"\n', BUNDLE: network().ca.read_bytes(), "/root/.profile": "",
              "/etc/passwd": "root:x:0:0::/root:/bin/bash\n"}
-    config = {"Env": ["PATH=/bin:/usr/bin", f"NODE_EXTRA_CA_CERTS={BUNDLE}"]}
-    programs = ["/usr/bin/node", "/usr/bin/env", "/bin/bash", *libraries]
+    config = {"Env": [f"PATH=/bin:/usr/bin:{Path(node).parent}", f"NODE_EXTRA_CA_CERTS={BUNDLE}"]}
+    programs = [node, "/usr/bin/env", "/bin/bash", *libraries]
     machine().tow("image", "import", images.build("agent-node", programs, [npm.parents[1]], files, config), "node:1")
 
 

@@ -32,12 +32,12 @@ def agent_image():
     wait_for("the mock", lambda: network().events("models-ready"))
     (network().folder / "command").write_text(COMMITS)
 
-    npm = Path("/usr/bin/npm").resolve()
+    node, npm = shutil.which("node"), Path(shutil.which("npm")).resolve()
     libraries = [f"/lib/x86_64-linux-gnu/lib{name}" for name in ["rt.so.1", "util.so.1", "resolv.so.2"]]
     files = {"/usr/bin/npm": f'#!/bin/sh\nexec node {npm} "$@"\n', BUNDLE: network().ca.read_bytes(),
              "/root/.profile": "", "/etc/passwd": "root:x:0:0::/root:/bin/bash\n"}
-    config = {"Env": ["PATH=/bin:/usr/bin", f"NODE_EXTRA_CA_CERTS={BUNDLE}"]}
-    programs = ["/usr/bin/node", "/usr/bin/git", "/usr/bin/env", "/bin/bash", *libraries]
+    config = {"Env": [f"PATH=/bin:/usr/bin:{Path(node).parent}", f"NODE_EXTRA_CA_CERTS={BUNDLE}"]}
+    programs = [node, "/usr/bin/git", "/usr/bin/env", "/bin/bash", *libraries]
     return images.build("agent-git", programs, [npm.parents[1]], files, config)
 
 

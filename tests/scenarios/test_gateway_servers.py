@@ -22,7 +22,7 @@ from test_gateway import servers, user
 
 SERVERS = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", "towline-mcp-servers")
 # The image in which the gateway runs `npx` and reaches remote servers.
-NODE_IMAGE = "node:24.21.0-trixie"
+NODE_IMAGE = "node:26.15.1-trixie"
 REGISTRY = "https://npm.forge.example"
 LIBRARY = Path(os.__file__).parent
 CATALOG = f"""

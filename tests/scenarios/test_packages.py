@@ -60,8 +60,7 @@ def python_image(name, files=None, with_uv=True):
 def node_image(name):
     node = Path(run("sh", "-c", "command -v node").out).resolve()
     npm = Path(run("sh", "-c", "command -v npm").out).resolve()
-    # Debian's npm has its modules in a directory that all of its Node.js packages share.
-    trees = [npm.parents[1], installed("pnpm"), *Path("/usr/share").glob("nodejs")]
+    trees = [npm.parents[1], installed("pnpm")]
     files = {"/usr/bin/npm": f'#!/bin/sh\nexec {node} {npm} "$@"\n', "/usr/bin/env": Path("/bin/busybox").read_bytes()}
     return images.build(name, [node], trees, files, {"Env": [f"PATH={installed('pnpm')}/bin:{node.parent}:/bin:/usr/bin"]})
 

@@ -367,8 +367,8 @@ class Browser(Case, BrowserTest):
     def test_a_vite_app_reloads_falls_asleep_and_wakes_with_its_state(self):
         playwright()
         user, node = members().user(unique()), shutil.which("node")
-        addons = VITE.glob("node_modules/@rollup/*-gnu/*.node")
-        trees = [VITE / "node_modules", *Path("/usr/share").glob("nodejs")]
+        addons = VITE.glob("node_modules/**/*-gnu/*.node")
+        trees = [VITE / "node_modules"]
         user.tow("image", "import", images.build("vite", [node, *addons], trees, APP), "vite:1")
         box = user.create(image="vite:1", isolation="vm", memory="512m")
         self.addCleanup(box.remove)

@@ -19,7 +19,7 @@ RECIPES = PACKAGING / "base-images"
 CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", "towline-bases")
 MIRROR = CACHE / "mirror"
 SUITES = {"debian": "trixie", "debian-security": "trixie-security"}
-NODE_RELEASE = "v24.24.0"
+NODE_RELEASE = "v26.15.1"
 
 
 def value_after(script: Path, expression: str) -> str:

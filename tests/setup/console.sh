@@ -3,9 +3,8 @@
 # cache directory. Playwright ends up in its `python`, and `oidc-provider` in its `node_modules`.
 set -eu
 playwright=1.66.1
-# The last major version that runs on Debian 12's Node.js.
-oidc_provider=8.8.1
-axe_core=4.14.1
+oidc_provider=9.17.0
+axe_core=4.14.2
 
 "$(dirname "$0")/packages.sh" console >&2
 dir="${XDG_CACHE_HOME:-$HOME/.cache}/towline-console-tests"

@@ -4,6 +4,7 @@
 #
 #   tests/setup/cross.sh clippy TARGET CARGO_ARGUMENT...
 #   tests/setup/cross.sh build TARGET CARGO_ARGUMENT...
+#   tests/setup/cross.sh has-library TARGET                succeeds unless rustup must download one
 #   tests/setup/cross.sh directory TARGET                  prints where the profiles' directories are
 set -eu
 action=$1 target=$2
@@ -14,6 +15,19 @@ cache=${XDG_CACHE_HOME:-$HOME/.cache}/towline-cross
 export CARGO_TARGET_DIR="$cache/target" CARGO_INCREMENTAL=0
 if [ "$action" = directory ]; then exec echo "$CARGO_TARGET_DIR/$target"; fi
 
+version=$(rustc --version | cut -d' ' -f2)
+library=$cache/rust-src-$version/lib/rustlib/src/rust/library
+has_library() { [ -d "$(rustc --print target-libdir --target "$target")" ]; }
+has_source() {
+  [ -d "$library" ] ||
+    micromamba create --dry-run --yes --prefix "$cache/rust-src-$version" --channel conda-forge --no-deps \
+      "rust-src=$version" >/dev/null 2>&1
+}
+if [ "$action" = has-library ]; then
+  has_library || has_source
+  exit
+fi
+
 tools=$cache/zig-$zig-$zigbuild
 if [ ! -e "$tools/installed" ]; then
   echo "installing zig $zig and cargo-zigbuild $zigbuild" >&2
@@ -23,13 +37,10 @@ if [ ! -e "$tools/installed" ]; then
 fi
 export PATH="$tools/bin:$PATH" CARGO_ZIGBUILD_ZIG_PATH="$tools/ziglang/zig"
 
-# With micromamba, cargo builds a missing standard library from source, so that the suites also run
+# If conda-forge has its source, cargo builds a missing standard library, so that the suites also run
 # where rustup cannot download one. That takes unstable options, which `rustup target add` avoids.
-has_library() { [ -d "$(rustc --print target-libdir --target "$target")" ]; }
-has_library || command -v micromamba >/dev/null || rustup target add "$target"
+has_library || has_source || rustup target add "$target"
 if ! has_library; then
-  version=$(rustc --version | cut -d' ' -f2)
-  library=$cache/rust-src-$version/lib/rustlib/src/rust/library
   if [ ! -d "$library" ]; then
     echo "installing the source of Rust's standard library" >&2
     micromamba create --quiet --yes --prefix "$cache/rust-src-$version" --channel conda-forge --no-deps "rust-src=$version" >&2
@@ -73,5 +84,5 @@ case $action in
     CARGO_ENCODED_RUSTFLAGS=$(printf '%s\037%s' "$flag" -Cstrip=symbols)
     exec cargo-zigbuild zigbuild --locked --target "$target" "$@"
     ;;
-  *) echo "error: unknown action \`$action\`: use clippy, build or directory" >&2; exit 1 ;;
+  *) echo "error: unknown action \`$action\`: use clippy, build, has-library or directory" >&2; exit 1 ;;
 esac

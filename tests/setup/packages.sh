@@ -2,7 +2,7 @@
 # Installs the Debian packages that building, testing and running Towline need, if they are missing.
 # Without root it uses sudo, which may ask for a password on a terminal. Otherwise it prints the packages.
 #
-#   tests/setup/packages.sh [PURPOSE]     also installs the packages for a purpose in the list below
+#   tests/setup/packages.sh [PURPOSE]     also installs what a purpose needs, which may include Node.js
 set -eu
 
 if ! command -v apt-get >/dev/null; then
@@ -13,10 +13,10 @@ fi
 # Each entry is COMMAND:PACKAGE.
 needed="qemu-system-x86_64:qemu-system-x86 mksquashfs:squashfs-tools mke2fs:e2fsprogs depmod:kmod dpkg-deb:dpkg cc:gcc curl:curl"
 case "${1:-}" in
-  test) needed="$needed strace:strace tmux:tmux vim.tiny:vim-tiny unsquashfs:squashfs-tools git:git busybox:busybox-static cpio:cpio ip:iproute2 ssh-agent:openssh-client rsync:rsync skopeo:skopeo umoci:umoci docker-registry:docker-registry mmdebstrap:mmdebstrap perl:perl zstd:zstd xz:xz-utils lz4:lz4 sqlite3:sqlite3 git-lfs:git-lfs tinyproxy:tinyproxy-bin openssl:openssl pgrep:procps shellcheck:shellcheck buildah:buildah socat:socat mkntfs:ntfs-3g mkfs.exfat:exfatprogs mount.exfat-fuse:exfat-fuse losetup:mount faketime:faketime mkfs.xfs:xfsprogs npm:npm" ;;
+  test) needed="$needed strace:strace tmux:tmux vim.tiny:vim-tiny unsquashfs:squashfs-tools git:git busybox:busybox-static cpio:cpio ip:iproute2 ssh-agent:openssh-client rsync:rsync skopeo:skopeo umoci:umoci docker-registry:docker-registry mmdebstrap:mmdebstrap perl:perl zstd:zstd xz:xz-utils lz4:lz4 sqlite3:sqlite3 git-lfs:git-lfs tinyproxy:tinyproxy-bin openssl:openssl pgrep:procps shellcheck:shellcheck buildah:buildah socat:socat mkntfs:ntfs-3g mkfs.exfat:exfatprogs mount.exfat-fuse:exfat-fuse losetup:mount faketime:faketime mkfs.xfs:xfsprogs" ;;
   # Debian chooses the compression of the source that the demo builds.
   demo) needed="$needed bzip2:bzip2 xz:xz-utils" ;;
-  policies) needed="$needed /usr/bin/npm:npm /usr/bin/javac:default-jdk-headless /usr/bin/go:golang-go" ;;
+  policies) needed="$needed /usr/bin/javac:default-jdk-headless /usr/bin/go:golang-go" ;;
   bench-policy) needed="$needed mitmdump:mitmproxy busybox:busybox-static ip:iproute2 openssl:openssl" ;;
   dist) needed="$needed help2man:help2man dpkg-shlibdeps:dpkg-dev xz:xz-utils strip:binutils mmdebstrap:mmdebstrap umoci:umoci git:git" ;;
   kubernetes) needed="$needed iptables:iptables strip:binutils" ;;
@@ -25,13 +25,12 @@ case "${1:-}" in
   vfio) needed="$needed busybox:busybox-static cpio:cpio jq:jq setpriv:util-linux strip:binutils" ;;
   services) needed="$needed /usr/lib/postgresql/15/bin/postgres:postgresql-15 redis-server:redis-server" ;;
   sshd) needed="$needed sshd:openssh-server" ;;
-  node) needed="$needed npm:npm" ;;
-  differential) needed="$needed npm:npm ccache:ccache make:make xz:xz-utils" ;;
+  differential) needed="$needed ccache:ccache make:make xz:xz-utils" ;;
   aws) needed="$needed /usr/bin/aws:awscli" ;;
   bundler) needed="$needed /usr/bin/ruby:ruby /usr/bin/bundle:ruby-bundler" ;;
   maven) needed="$needed /usr/bin/mvn:maven /usr/bin/javac:default-jdk-headless" ;;
   other-repositories) needed="$needed git-annex:git-annex hg:mercurial" ;;
-  console) needed="$needed npm:npm chromium:chromium" ;;
+  console) needed="$needed chromium:chromium" ;;
   monitoring) needed="$needed promtool:prometheus" ;;
   podman) needed="$needed podman:podman crun:crun" ;;
   bench) needed="$needed ssh:openssh-client sshd:openssh-server rsync:rsync unison:unison ocamlopt:ocaml make:make busybox:busybox-static ip:iproute2 skopeo:skopeo umoci:umoci zstd:zstd docker-registry:docker-registry buildah:buildah etcd:etcd-server" ;;
@@ -64,7 +63,14 @@ fi
 # The guest kernel is the package that this metapackage depends on, so apt needs its lists.
 lists=no
 apt-cache show linux-image-cloud-amd64 >/dev/null 2>&1 && lists=yes
-if [ -z "$missing" ] && [ "$lists" = yes ]; then exit 0; fi
+
+install_node() {
+  case $1 in test | policies | node | differential | console) "$(dirname "$0")/node.sh" ;; esac
+}
+if [ -z "$missing" ] && [ "$lists" = yes ]; then
+  install_node "${1:-}"
+  exit 0
+fi
 
 if [ "$(id -u)" = 0 ]; then
   as_root=""
@@ -94,3 +100,4 @@ for package in $missing; do
 done
 # shellcheck disable=SC2086
 [ -z "$packages" ] || $as_root env DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends $packages >/dev/null
+install_node "${1:-}"

@@ -5,7 +5,7 @@
 # It needs bash, because dash drops variables such as CARGO_BIN_EXE_towline-simulator.
 case "$*" in
   *"--out-dir "*/releases/.build.*) ;;
-  *"--out-dir "*/debug/deps* | *"--out-dir "*/debug/examples* | *"--out-dir "*/debug/build/*)
+  *"--out-dir "*/debug/build/*)
     ! command -v clippy-driver >/dev/null || exec clippy-driver "$@" ;;
 esac
 exec "$@"

@@ -1,8 +1,7 @@
 #!/bin/sh
 # Installs Vite, if it is missing, and prints the cache directory whose `node_modules` has it.
 set -eu
-# The last major version that runs on Debian 12's Node.js.
-vite=6.4.6
+vite=8.4.6
 
 "$(dirname "$0")/packages.sh" node >&2
 dir="${XDG_CACHE_HOME:-$HOME/.cache}/towline-vite"

@@ -6,7 +6,6 @@
 mod endpoint;
 
 use std::collections::BTreeSet;
-use std::convert::Infallible;
 use std::ffi::OsString;
 use std::io::IsTerminal as _;
 use std::time::Duration;
@@ -118,7 +117,7 @@ pub(super) async fn run(args: DockerArgs, env: &Env) -> Outcome {
     let serving = Box::pin(async {
         tokio::select! {
             how = work => how,
-            never = serve(listener, &guest, env) => match never {},
+            never = serve(listener, &guest, env) => never,
         }
     });
 
@@ -131,7 +130,7 @@ pub(super) async fn run(args: DockerArgs, env: &Env) -> Outcome {
 }
 
 /// Forwards connections until the future is dropped. A repeated failure is reported once.
-async fn serve(listener: UnixListener, guest: &Guest<'_>, env: &Env) -> Infallible {
+async fn serve(listener: UnixListener, guest: &Guest<'_>, env: &Env) -> ! {
     let memory = MemoryBudget::new(BUFFERED_MAX);
     let mut connections = JoinSet::new();
     let mut reported = None;

@@ -70,13 +70,12 @@ pub(super) async fn run(args: MoveArgs, env: &Env) -> Outcome {
 
     let name = sandbox::name(&sandbox);
     let mut current;
-    let line;
-    if args.cancel {
+    let line = if args.cancel {
         current = cluster.cancel_relocation(&sandbox).await?;
         if current.desired() == v1::Desired::Running {
             current = sandbox::wait_running(&cluster, &current, &env.printer).await?;
         }
-        line = format!("{name} stays on its node");
+        format!("{name} stays on its node")
     } else {
         let options = MoveOptions { node: args.node, pool: args.pool, gpus: args.gpus };
 
@@ -102,8 +101,8 @@ pub(super) async fn run(args: MoveArgs, env: &Env) -> Outcome {
         if is_paused_by_node {
             current = sandbox::ensure_running(&cluster, current, &env.printer).await?;
         }
-        line = format!("moved {name} to node {node}");
-    }
+        format!("moved {name} to node {node}")
+    };
 
     env.printer.result(&json::sandbox(&current), line)?;
     if current.desired() == v1::Desired::Running {

@@ -2,7 +2,6 @@
 
 mod value;
 
-use std::convert::Infallible;
 use std::ffi::OsString;
 use std::path::PathBuf;
 
@@ -64,7 +63,7 @@ struct SetArgs {
     #[arg(long, value_name = "COMMAND", conflicts_with = "from_file")]
     from_command: Option<OsString>,
     /// Further arguments, which clap's own error would repeat.
-    #[arg(hide = true, value_parser = |_: &str| Ok::<u8, Infallible>(0))]
+    #[arg(hide = true, value_parser = |_: &str| Ok::<u8, !>(0))]
     misplaced: Vec<u8>,
 }
 

@@ -14,7 +14,7 @@ pub(crate) fn local(unix_ms: u64) -> String {
 }
 
 fn in_zone(unix_ms: u64, zone: TimeZone) -> String {
-    timestamp(unix_ms).to_zoned(zone).strftime("%Y-%m-%d %H:%M:%S %Z").to_string()
+    timestamp(unix_ms).to_zoned_datetime(zone).strftime("%Y-%m-%d %H:%M:%S %Z").to_string()
 }
 
 /// Formats a time as `--since` reads it, such as `2026-01-31T08:00:00.000Z`.

@@ -2,7 +2,6 @@
 //! forwarding, and output.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::convert::Infallible;
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
 use std::time::Duration;
@@ -274,7 +273,7 @@ pub async fn with_auto_publish<T>(
     let publisher = AutoPublisher { reserved, leased: BTreeMap::new(), reported: BTreeSet::new() };
     tokio::select! {
         ended = command => ended,
-        never = publisher.run(guest, frontend) => match never {},
+        never = publisher.run(guest, frontend) => never,
     }
 }
 
@@ -287,7 +286,7 @@ struct AutoPublisher {
 }
 
 impl AutoPublisher {
-    async fn run(mut self, guest: &Guest<'_>, frontend: &dyn Frontend) -> Infallible {
+    async fn run(mut self, guest: &Guest<'_>, frontend: &dyn Frontend) -> ! {
         tokio::time::sleep(FIRST_QUERY_DELAY).await;
         loop {
             // Published ports stay published while the stream is down.

@@ -88,9 +88,7 @@ pub async fn run(
     // future of every command.
     let finished = tokio::select! {
         finished = session.run(sandbox, relay, &mut signals, &mut findings) => finished,
-        never = Box::pin(outlast_timeout(cluster, sandbox)), if workspace.options.remove => {
-            match never {}
-        }
+        never = Box::pin(outlast_timeout(cluster, sandbox)), if workspace.options.remove => never,
     };
 
     if workspace.options.remove {

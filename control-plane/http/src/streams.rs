@@ -1,7 +1,6 @@
 //! Server-sent events, and the limit on requests that stay open.
 
 use std::collections::HashMap;
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -93,7 +92,7 @@ where
     });
 
     let events = futures_util::stream::poll_fn(move |context| {
-        events.poll_recv(context).map(|event| event.map(Ok::<_, Infallible>))
+        events.poll_recv(context).map(|event| event.map(Ok::<_, !>))
     });
     // The header keeps nginx from buffering the stream.
     let sse = Sse::new(events).keep_alive(KeepAlive::default());

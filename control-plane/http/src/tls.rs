@@ -62,6 +62,7 @@ fn load(cert_file: &Path, key_file: &Path) -> Result<Arc<ServerConfig>, ServerEr
     let key = PrivateKeyDer::from_pem_slice(read(key_file)?.as_bytes())
         .map_err(|_| unusable(key_file, "expected a PEM private key without a password".into()))?;
 
+    #[expect(deprecated, reason = "ring is the only provider; deny.toml says why")]
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let mut config = ServerConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()

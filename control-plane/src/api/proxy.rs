@@ -7,7 +7,6 @@
 //! of running it with the follower's rights.
 
 use std::collections::VecDeque;
-use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::SystemTime;
@@ -161,10 +160,10 @@ impl NamedService for ToLeader {
 
 impl tower::Service<Request> for ToLeader {
     type Response = Response;
-    type Error = Infallible;
-    type Future = BoxFuture<Response, Infallible>;
+    type Error = !;
+    type Future = BoxFuture<Response, !>;
 
-    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), !>> {
         Poll::Ready(Ok(()))
     }
 
@@ -187,10 +186,10 @@ impl NamedService for FromFollowers {
 
 impl tower::Service<Request> for FromFollowers {
     type Response = Response;
-    type Error = Infallible;
-    type Future = BoxFuture<Response, Infallible>;
+    type Error = !;
+    type Future = BoxFuture<Response, !>;
 
-    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), !>> {
         Poll::Ready(Ok(()))
     }
 

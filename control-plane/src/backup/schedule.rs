@@ -4,7 +4,6 @@
 //! leader changes therefore do not affect it. Members that share a destination check it one after
 //! another, so that only the first writes.
 
-use std::convert::Infallible;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -73,7 +72,7 @@ pub(crate) fn start(
 
     tasks.spawn(async move {
         tokio::select! {
-            never = schedule.run() => match never {},
+            never = schedule.run() => never,
             () = stop => Ok(()),
         }
     });
@@ -96,7 +95,7 @@ struct Schedule {
 }
 
 impl Schedule {
-    async fn run(mut self) -> Infallible {
+    async fn run(mut self) -> ! {
         let mut outcome = self.refresh().await;
         loop {
             let error = outcome.err().map(|error| format!("{error:#}"));

@@ -74,6 +74,7 @@ fn proxy_for_identity(proxies: &Proxies, url: &Url) -> Option<String> {
 }
 
 fn client_builder(config: &BucketConfig, roots: RootCertStore) -> Result<reqwest::ClientBuilder> {
+    #[expect(deprecated, reason = "ring is the only provider; deny.toml says why")]
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let tls = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
     let tls = tls.map_err(unusable)?.with_root_certificates(roots);

@@ -7,7 +7,6 @@
 //! streams, so the fallback is used only when UDP fails.
 
 use std::collections::VecDeque;
-use std::convert::Infallible;
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
@@ -129,7 +128,7 @@ pub(crate) async fn spawn_client_proxy(
 }
 
 /// Proxies packets between `stream` and the local QUIC endpoint `link`.
-pub(crate) async fn proxy_to_endpoint<S>(link: SocketAddr, stream: S) -> io::Result<Infallible>
+pub(crate) async fn proxy_to_endpoint<S>(link: SocketAddr, stream: S) -> io::Result<!>
 where
     S: AsyncRead + AsyncWrite,
 {
@@ -183,7 +182,7 @@ async fn connect_udp(other: SocketAddr) -> io::Result<UdpSocket> {
 
 /// Proxies packets in both directions, each with a two-byte length prefix, until an error or the
 /// idle timeout.
-async fn proxy<S>(stream: S, packets: &UdpSocket) -> io::Result<Infallible>
+async fn proxy<S>(stream: S, packets: &UdpSocket) -> io::Result<!>
 where
     S: AsyncRead + AsyncWrite,
 {

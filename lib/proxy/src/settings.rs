@@ -101,7 +101,7 @@ impl Proxies {
         // The matcher knows neither ports nor `*.example.com`, which Go programs accept.
         let entries = self.no_proxy.iter().filter_map(|entry| host_for_port(entry, port));
         let entries: Vec<&str> = entries.map(|entry| entry.trim_start_matches('*')).collect();
-        let matcher = Matcher::builder().all("http://proxy").no(entries.join(",")).build();
+        let matcher = Matcher::builder().all("http://proxy").no(entries.join(",")).build_lossy();
         let uri = format!("https://{}", authority(&host, port)).parse::<Uri>();
         uri.is_ok_and(|uri| matcher.intercept(&uri).is_none())
     }
@@ -185,7 +185,7 @@ impl Proxy {
         let url = format!("{scheme}://{user_info}{address}");
 
         // hyper-util parses a proxy's URL only inside a matcher, so ask one for any destination.
-        let matcher = Matcher::builder().all(&url).build();
+        let matcher = Matcher::builder().all(&url).build_strict().ok()?;
         let parsed = matcher.intercept(&Uri::from_static("https://any"))?;
         let address = parsed.uri().authority()?;
         let port = match (address.port_u16(), scheme.as_str()) {

@@ -83,14 +83,12 @@ impl Default for RetryBudget {
 impl RetryBudget {
     /// Takes a token. Returns false if none is left.
     pub fn withdraw(&self) -> bool {
-        self.tenths
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |t| t.checked_sub(10))
-            .is_ok()
+        self.tenths.try_update(Ordering::Relaxed, Ordering::Relaxed, |t| t.checked_sub(10)).is_ok()
     }
 
     /// Records a success.
     pub fn deposit(&self) {
-        let _ = self.tenths.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |t| {
+        let _ = self.tenths.try_update(Ordering::Relaxed, Ordering::Relaxed, |t| {
             Some((t + 1).min(BUDGET_MAX_TENTHS))
         });
     }

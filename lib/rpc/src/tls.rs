@@ -231,6 +231,7 @@ fn build_client_config(
 /// Returns the ring provider with AES-128-GCM preferred: with AES-NI it is 1.5 times as fast as
 /// ChaCha20.
 pub(crate) fn provider() -> Arc<CryptoProvider> {
+    #[expect(deprecated, reason = "ring is the only provider; deny.toml says why")]
     let mut provider = rustls::crypto::ring::default_provider();
     provider
         .cipher_suites

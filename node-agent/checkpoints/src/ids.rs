@@ -45,10 +45,18 @@ macro_rules! id {
     };
 }
 
-id!(/// The id of a sandbox or a named disk. Its objects share a key and a directory.
-    Lineage, 16, "a lineage");
-id!(/// A BLAKE3 digest.
-    Digest, 32, "a digest");
+id!(
+    /// The id of a sandbox or a named disk. Its objects share a key and a directory.
+    Lineage,
+    16,
+    "a lineage"
+);
+id!(
+    /// A BLAKE3 digest.
+    Digest,
+    32,
+    "a digest"
+);
 
 impl Digest {
     pub(crate) fn of(bytes: &[u8]) -> Digest {

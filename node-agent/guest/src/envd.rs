@@ -20,7 +20,6 @@ mod startup;
 mod worker;
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::io::Cursor;
 use std::sync::Arc;
 use std::time::Duration;
@@ -138,9 +137,8 @@ where
     // The rest of the stream is HTTP, whose first bytes the frame reader may have buffered.
     let (reader, buffered) = reader.into_parts();
     let stream = tokio::io::join(Cursor::new(buffered).chain(reader), writer.into_inner());
-    let service = service_fn(|request| {
-        Box::pin(async move { Ok::<_, Infallible>(envd.respond(request).await) })
-    });
+    let service =
+        service_fn(|request| Box::pin(async move { Ok::<_, !>(envd.respond(request).await) }));
 
     // An error is the client's own, or means that it has left.
     let _ = http1::Builder::new()

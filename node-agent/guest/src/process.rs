@@ -229,8 +229,9 @@ fn drop_capabilities() -> io::Result<()> {
 }
 
 fn filter_system_calls(filter: &[u8]) -> io::Result<()> {
-    let mut instructions: Vec<libc::sock_filter> = filter
-        .chunks_exact(size_of::<libc::sock_filter>())
+    let (encoded, _) = filter.as_chunks::<{ size_of::<libc::sock_filter>() }>();
+    let mut instructions: Vec<libc::sock_filter> = encoded
+        .iter()
         .map(|bytes| libc::sock_filter {
             code: u16::from_ne_bytes([bytes[0], bytes[1]]),
             jt: bytes[2],

@@ -1,7 +1,6 @@
 //! Starts a VMM: forks a child that enters its jail, drops privileges and execs the program.
 #![expect(unsafe_code, reason = "fork and dropping privileges")]
 
-use std::convert::Infallible;
 use std::fs::File;
 use std::io::{self, PipeReader, PipeWriter, Read, Write};
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
@@ -90,7 +89,7 @@ fn exec_vmm(
     cgroup: &Cgroup,
     users: &File,
     error_pipe: &mut PipeWriter,
-) -> io::Result<Infallible> {
+) -> io::Result<!> {
     let pid = i32::try_from(std::process::id()).map_err(io::Error::other)?;
     cgroup.enter(pid)?;
     rustix::process::setsid()?;

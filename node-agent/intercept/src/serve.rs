@@ -1,6 +1,5 @@
 //! Runs a guest's connection: its TLS, its HTTP server, and the watch on the rules.
 
-use std::convert::Infallible;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -159,7 +158,7 @@ where
                 if exchange::needs_draining(&head) {
                     exchange::drain(body).await;
                 }
-                Ok::<_, Infallible>(response)
+                Ok::<_, !>(response)
             }
         });
 

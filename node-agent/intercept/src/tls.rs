@@ -4,7 +4,7 @@ use std::sync::{Arc, OnceLock};
 use std::{fmt, io};
 
 use rustls::client::Resumption;
-use rustls::crypto::ring::default_provider;
+use rustls::crypto::CryptoProvider;
 use rustls::pki_types::{CertificateDer, PrivatePkcs8KeyDer, ServerName};
 use rustls::server::{Acceptor, NoServerSessionStorage};
 use rustls::{ClientConfig, RootCertStore, ServerConfig};
@@ -56,7 +56,7 @@ impl Roots {
         target: &Destination,
         protocols: &[&[u8]],
     ) -> io::Result<client::TlsStream<S>> {
-        let mut config = ClientConfig::builder_with_provider(Arc::new(default_provider()))
+        let mut config = ClientConfig::builder_with_provider(provider())
             .with_safe_default_protocol_versions()
             .map_err(io::Error::other)?
             .with_root_certificates(self.store.clone())
@@ -81,7 +81,7 @@ pub(crate) fn server(
     leaf: CertificateDer<'static>,
     key: PrivatePkcs8KeyDer<'static>,
 ) -> Result<ServerConfig, rustls::Error> {
-    let mut config = ServerConfig::builder_with_provider(Arc::new(default_provider()))
+    let mut config = ServerConfig::builder_with_provider(provider())
         .with_safe_default_protocol_versions()?
         .with_no_client_auth()
         .with_single_cert(vec![leaf], key.into())?;
@@ -117,4 +117,10 @@ pub(crate) async fn accept<S: AsyncRead + AsyncWrite + Unpin>(
     let mut stream = start.into_stream(config).await.map_err(ServeError::Handshake)?;
     stream.get_mut().1.set_buffer_limit(Some(BUFFER));
     Ok(stream)
+}
+
+fn provider() -> Arc<CryptoProvider> {
+    #[expect(deprecated, reason = "ring is the only provider; deny.toml says why")]
+    let provider = rustls::crypto::ring::default_provider();
+    Arc::new(provider)
 }

@@ -192,7 +192,7 @@ fn convert(
 }
 
 fn start_of_day_ms(date: &str) -> Option<u64> {
-    let start = date.parse::<Date>().ok()?.to_zoned(TimeZone::UTC).ok()?;
+    let start = date.parse::<Date>().ok()?.to_zoned_datetime(TimeZone::UTC).ok()?;
     u64::try_from(start.timestamp().as_millisecond()).ok().filter(|time_ms| *time_ms != 0)
 }
 

@@ -4,7 +4,6 @@
 //! therefore never replace what the node knows. The file `catalog.v1` keeps the records over a restart.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::time::{Duration, UNIX_EPOCH};
 
 use prost::Message as _;
@@ -49,7 +48,7 @@ impl Checkpoints {
     }
 
     /// Writes each change of the records to the disk.
-    pub(super) async fn keep_catalog(&self) -> Infallible {
+    pub(super) async fn keep_catalog(&self) -> ! {
         let mut duties = self.duties.subscribe();
         let mut names = self.node.peers.names.subscribe();
         let mut stored_catalog = None;
@@ -75,7 +74,7 @@ impl Checkpoints {
     }
 
     /// Reports the catalog in each session that asks for it, and the bucket's records after a recovery.
-    pub(super) async fn report_inventories(&self) -> Infallible {
+    pub(super) async fn report_inventories(&self) -> ! {
         let mut sessions = self.node.peers.session.subscribe();
         loop {
             let session = sessions.borrow_and_update().clone().filter(|it| it.wants_inventory);
@@ -145,7 +144,7 @@ impl Checkpoints {
 
     /// Tells the leader which saved and which assigned images the node has, in each session and after
     /// each change.
-    pub(super) async fn report_saved_images(&self) -> Infallible {
+    pub(super) async fn report_saved_images(&self) -> ! {
         let peers = &self.node.peers;
         let mut sessions = peers.session.subscribe();
         let mut changes = peers.stored.subscribe();

@@ -1,6 +1,5 @@
 //! Background care of what checkpoints leave on a node and in the bucket.
 
-use std::convert::Infallible;
 use std::fs::{self, File};
 use std::io;
 use std::path::PathBuf;
@@ -47,7 +46,7 @@ impl Checkpoints {
     pub(super) async fn collect_node(
         self: &Arc<Self>,
         mut roots: watch::Receiver<Option<Vec<CheckpointPart>>>,
-    ) -> Infallible {
+    ) -> ! {
         let mut changed_at = Instant::now();
         let mut collected_at = Instant::now();
         loop {
@@ -102,7 +101,7 @@ impl Checkpoints {
     }
 
     /// Deletes the objects in the bucket that no checkpoint needs, if that is this node's duty.
-    pub(super) async fn collect_bucket(&self) -> Infallible {
+    pub(super) async fn collect_bucket(&self) -> ! {
         let roots = async |lineage: Lineage| self.bucket_roots(vec![lineage.0.to_vec()]).await.ok();
         loop {
             sleep(BUCKET_INTERVAL).await;
@@ -128,7 +127,7 @@ impl Checkpoints {
     }
 
     /// Fetches what the node's copies have lost, such as objects that were found to be damaged.
-    pub(super) async fn mend_copies(&self) -> Infallible {
+    pub(super) async fn mend_copies(&self) -> ! {
         loop {
             sleep(MEND_INTERVAL).await;
             let copies = self.duties.borrow().clone().unwrap_or_default().hold;

@@ -2,7 +2,6 @@
 //! list of those that restart.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 
 use prost::Message;
 use tokio::time::sleep;
@@ -70,7 +69,7 @@ pub(super) fn adopt(dir: &SandboxDir, sandbox: SandboxId, attachments: &[DiskAtt
 impl Checkpoints {
     /// Asks for a checkpoint of each protected sandbox whose restarting commands have changed, so
     /// that a recovery knows of the change.
-    pub(super) async fn protect_commands(&self) -> Infallible {
+    pub(super) async fn protect_commands(&self) -> ! {
         let mut requests_left: BTreeMap<SandboxId, u32> = BTreeMap::new();
         loop {
             sleep(CHECKPOINT_INTERVAL_MIN).await;

@@ -109,7 +109,7 @@ pub(super) async fn follow_start(
         });
     let result = tokio::select! {
         result = work => result,
-        never = following => match never {},
+        never = following => never,
     };
 
     result.map_err(|error| Failure {

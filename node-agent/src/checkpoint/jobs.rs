@@ -1,7 +1,6 @@
 //! The task that owns the sans-IO [`Duties`]: feeds it inputs and runs its jobs and reports.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -29,7 +28,7 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(20);
 
 impl Checkpoints {
     /// Works off the node's duties. Dropping the future cancels all work.
-    pub(crate) async fn run(self: Arc<Self>) -> Infallible {
+    pub(crate) async fn run(self: Arc<Self>) -> ! {
         let (roots, latest_roots) = watch::channel(None);
         tokio::select! {
             never = self.work_off(roots) => never,
@@ -45,10 +44,7 @@ impl Checkpoints {
         }
     }
 
-    async fn work_off(
-        self: &Arc<Self>,
-        roots: watch::Sender<Option<Vec<CheckpointPart>>>,
-    ) -> Infallible {
+    async fn work_off(self: &Arc<Self>, roots: watch::Sender<Option<Vec<CheckpointPart>>>) -> ! {
         let mut duties = Duties::default();
         let mut lists = self.duties.subscribe();
         lists.mark_changed();
@@ -115,7 +111,7 @@ impl Checkpoints {
         let is_reported = !matches!(duty, Duty::Ready(_));
         let result = tokio::select! {
             result = work => result,
-            never = phases.follow(PROGRESS_INTERVAL, &report_progress), if is_reported => match never {},
+            never = phases.follow(PROGRESS_INTERVAL, &report_progress), if is_reported => never,
         };
 
         let mut outcome = result.unwrap_or_else(|error| Outcome::Failed(chain(&error)));

@@ -1,7 +1,6 @@
 //! The disks of removed sandboxes. They lie among the displaced disks, and expire as those do.
 
 use std::collections::BTreeSet;
-use std::convert::Infallible;
 use std::fs;
 use std::path::PathBuf;
 use std::time::SystemTime;
@@ -20,7 +19,7 @@ impl Checkpoints {
     /// discarded it or because it has been captured.
     ///
     /// A disk that was never listed stays until it expires. The list that has it may still be on its way.
-    pub(super) async fn follow_removed_disks(&self) -> Infallible {
+    pub(super) async fn follow_removed_disks(&self) -> ! {
         let mut duties = self.duties.subscribe();
         let mut previous = BTreeSet::new();
         loop {

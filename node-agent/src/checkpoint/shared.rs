@@ -6,7 +6,6 @@
 //! Once a file exists, the store drops the same blocks from its packs, and links to the file instead.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::fs;
 use std::io;
 use std::os::unix::fs::MetadataExt as _;
@@ -130,7 +129,7 @@ impl Checkpoints {
     }
 
     /// Removes the blocks of each file that a sandbox has booted with from the store's packs.
-    pub(super) async fn thin_packs(&self) -> Infallible {
+    pub(super) async fn thin_packs(&self) -> ! {
         // An earlier node agent may have ended during this work.
         let _ = blocking(|| remove(&self.data_dir.join(FOLDER).join(THINNING)));
 

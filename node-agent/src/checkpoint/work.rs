@@ -1,7 +1,6 @@
 //! Tools for all checkpoint work: progress, cancellation, locks and the check of free space.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::ops::Deref;
 use std::path::Path;
 use std::sync::{Arc, Weak};
@@ -41,7 +40,7 @@ impl Phases {
         &self,
         interval: Duration,
         report: impl Fn(TransferProgress) -> F,
-    ) -> Infallible {
+    ) -> ! {
         let mut last = TransferProgress::default();
         loop {
             sleep(interval).await;

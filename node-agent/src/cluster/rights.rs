@@ -3,7 +3,6 @@
 //! The node cannot read the record. It returns it to a control plane that was restored from a backup,
 //! which learns from it what has been revoked since.
 
-use std::convert::Infallible;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -49,7 +48,7 @@ impl StoredRights {
     }
 
     /// Writes the file after each change.
-    pub(crate) async fn store_changes(&self) -> Infallible {
+    pub(crate) async fn store_changes(&self) -> ! {
         let mut changes = self.changes();
         loop {
             // `self` holds the sender, so this cannot fail.

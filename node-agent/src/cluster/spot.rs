@@ -1,6 +1,5 @@
 //! Polls the cloud's metadata service, and drains the node when its spot machine is to be reclaimed.
 
-use std::convert::Infallible;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
@@ -23,8 +22,8 @@ const RESPONSE_BYTES_MAX: usize = 4 << 10;
 
 /// Drains the node while there is a notice. If the notice is withdrawn, as it is when a hibernated
 /// machine resumes, the drain ends.
-pub(crate) async fn watch(source: Option<&SpotNotice>, mut client: DrainClient) -> Infallible {
-    let Some(source) = source else { return std::future::pending().await };
+pub(crate) async fn watch(source: Option<&SpotNotice>, mut client: DrainClient) -> ! {
+    let Some(source) = source else { std::future::pending().await };
     let mut is_draining = false;
     let mut has_failed = false;
     loop {

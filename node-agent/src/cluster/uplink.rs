@@ -209,7 +209,7 @@ impl Uplink {
         endpoint: &str,
         reports: &mut mpsc::Receiver<Outgoing>,
         is_registered: &mut bool,
-    ) -> Result<std::convert::Infallible, SessionError> {
+    ) -> Result<!, SessionError> {
         // The registration that `open` sends is the latest, so only a later change outdates it.
         let mut register = self.register.clone();
         register.mark_unchanged();

@@ -5,7 +5,6 @@
 
 mod records;
 
-use std::convert::Infallible;
 use std::io::Read as _;
 use std::sync::Arc;
 use std::time::Duration;
@@ -137,7 +136,7 @@ impl Receiver {
         self: Arc<Self>,
         request: Request<Incoming>,
         is_grpc: bool,
-    ) -> Result<Response<BoxBody<Bytes, Infallible>>, Infallible> {
+    ) -> Result<Response<BoxBody<Bytes, !>>, !> {
         let kind = request.headers().get(CONTENT_TYPE);
         let is_json = kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/json"));
         let result = self.take(request, is_grpc, is_json).await;
@@ -204,19 +203,13 @@ pub fn fuzz(bytes: &[u8]) {
     }
 }
 
-fn response(
-    kind: &'static str,
-    body: BoxBody<Bytes, Infallible>,
-) -> Response<BoxBody<Bytes, Infallible>> {
+fn response(kind: &'static str, body: BoxBody<Bytes, !>) -> Response<BoxBody<Bytes, !>> {
     let mut response = Response::new(body);
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(kind));
     response
 }
 
-fn http_response(
-    result: &Result<(), Problem>,
-    is_json: bool,
-) -> Response<BoxBody<Bytes, Infallible>> {
+fn http_response(result: &Result<(), Problem>, is_json: bool) -> Response<BoxBody<Bytes, !>> {
     let (status, kind, text) = match result {
         Ok(()) if is_json => (StatusCode::OK, "application/json", "{}".to_owned()),
         Ok(()) => (StatusCode::OK, "application/x-protobuf", String::new()),
@@ -234,7 +227,7 @@ fn http_response(
     response
 }
 
-fn grpc_response(result: &Result<(), Problem>) -> Response<BoxBody<Bytes, Infallible>> {
+fn grpc_response(result: &Result<(), Problem>) -> Response<BoxBody<Bytes, !>> {
     let (status, message) = match result {
         Ok(()) => (tonic::Status::ok(""), Bytes::from_static(&[0; GRPC_PREFIX])),
         Err(Problem::Path) => (tonic::Status::unimplemented("not an OTLP service"), Bytes::new()),

@@ -3,7 +3,6 @@
 //! user of the owner's name is not its owner.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -131,7 +130,7 @@ impl Removed {
     }
 
     /// Deletes feeds as they expire.
-    pub(crate) async fn sweep(self: Arc<Self>) -> Infallible {
+    pub(crate) async fn sweep(self: Arc<Self>) -> ! {
         loop {
             let this = Arc::clone(&self);
             let _ = crashes::spawn_blocking(move || this.with_index(|_| ())).await;

@@ -1,7 +1,6 @@
 //! Keeps a guest's clock with the node's. It drifts, and may stand still while a laptop is suspended.
 //! Synced files keep their times, so a wrong clock misleads `make` on the client too.
 
-use std::convert::Infallible;
 use std::ops::RangeInclusive;
 use std::time::{Duration, Instant};
 
@@ -36,7 +35,7 @@ impl Guest {
 
 impl Guests {
     /// Sets the clocks of all guests whenever the node's own has jumped.
-    pub(crate) async fn follow_clock(&self) -> Infallible {
+    pub(crate) async fn follow_clock(&self) -> ! {
         loop {
             next_jump().await;
             self.guests.lock().values().for_each(|guest| guest.set_clock());

@@ -1,6 +1,5 @@
 //! Collects a guest's events for the sandbox's feed, and acts on the policy's rules for events.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -106,14 +105,14 @@ impl Guest {
     }
 
     /// Records events as they happen.
-    pub(super) async fn collect_events(&self) -> Infallible {
+    pub(super) async fn collect_events(&self) -> ! {
         loop {
             let pause = match self.fetch_events(true).await {
                 Fetched::Batch { len, .. } => {
                     REQUEST_INTERVAL.max(Duration::from_micros(len as u64))
                 }
                 Fetched::Nothing => RETRY_INTERVAL,
-                Fetched::Unsupported => return std::future::pending().await,
+                Fetched::Unsupported => std::future::pending().await,
             };
             sleep(pause).await;
         }
@@ -135,7 +134,7 @@ impl Guest {
 impl GuestSupervisor {
     /// Checks the sandbox's events against its rules from now on. The returned future pauses or stops
     /// the sandbox as they say.
-    pub(super) fn watch_events(&self) -> impl Future<Output = Infallible> + use<> {
+    pub(super) fn watch_events(&self) -> impl Future<Output = !> + use<> {
         let egress = &self.served.egress;
 
         // The observer runs under the feed's lock and cannot wait, so it only leaves an order for

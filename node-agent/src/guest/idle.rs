@@ -3,7 +3,6 @@
 //! The node counts streams and connections itself. Commands and CPU time come from the guest, which
 //! can only keep its own sandbox awake with them, or let it sleep.
 
-use std::convert::Infallible;
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -75,20 +74,20 @@ impl Guest {
 
 impl GuestSupervisor {
     /// Tells the core whenever the sandbox becomes idle, or is used again.
-    pub(super) async fn report_idleness(&self, guest: &Guest) -> Infallible {
+    pub(super) async fn report_idleness(&self, guest: &Guest) -> ! {
         let mut restarts = guest.idleness.watch.subscribe();
         loop {
             tokio::select! {
-                never = self.sample_until_restart(guest) => match never {},
+                never = self.sample_until_restart(guest) => never,
                 // `guest` holds the sender, so this cannot fail.
                 _ = restarts.changed() => {}
             }
         }
     }
 
-    async fn sample_until_restart(&self, guest: &Guest) -> Infallible {
+    async fn sample_until_restart(&self, guest: &Guest) -> ! {
         let timer = *guest.idleness.timer.lock();
-        let Some(timer) = timer else { return std::future::pending().await };
+        let Some(timer) = timer else { std::future::pending().await };
         let sandbox = self.sandbox;
         let run = self.run;
         let mut was_idle = false;

@@ -1,6 +1,5 @@
 //! Stops a sandbox that is idle or has used up its egress. Every figure is measured on the node.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -18,7 +17,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 impl GuestSupervisor {
     /// Requests a stop whenever the sandbox is running beyond a limit.
-    pub(super) async fn enforce_limits(&self) -> Infallible {
+    pub(super) async fn enforce_limits(&self) -> ! {
         let egress = &self.served.egress;
         let access = self.served.egress.access();
         let mut timer = None;

@@ -67,6 +67,7 @@ impl Api {
         roots.add_parsable_certificates(
             CertificateDer::pem_slice_iter(account("ca.crt")?.as_bytes()).flatten(),
         );
+        #[expect(deprecated, reason = "ring is the only provider; deny.toml says why")]
         let tls =
             ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
                 .with_safe_default_protocol_versions()?

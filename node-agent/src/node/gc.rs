@@ -18,7 +18,6 @@ mod tenants;
 pub(super) mod usage;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::convert::Infallible;
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -133,7 +132,7 @@ impl Collector {
     }
 
     /// Collects whenever space is short or a writer asks.
-    pub(super) async fn run(mut self) -> Infallible {
+    pub(super) async fn run(mut self) -> ! {
         loop {
             // A writer that needs room wakes the collector at once.
             let mut demands = Vec::new();

@@ -98,9 +98,9 @@ impl Join<'_> {
             () = Arc::clone(tunnel).serve(Arc::clone(&server)) => {}
             () = renewal => {}
             () = report_gpus => {}
-            never = rescan_forever(&executor.images, &executor.neighbours) => match never {},
-            never = refresh_forever(&executor.images, &executor.neighbours) => match never {},
-            never = spot::watch(config.spot_notice.as_ref(), drain) => match never {},
+            never = rescan_forever(&executor.images, &executor.neighbours) => never,
+            never = refresh_forever(&executor.images, &executor.neighbours) => never,
+            never = spot::watch(config.spot_notice.as_ref(), drain) => never,
             () = attestations::replicate(&executor.neighbours, executor.images.store()) => {}
             () = replicate_images(executor) => {}
         }

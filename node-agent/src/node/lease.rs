@@ -1,7 +1,6 @@
 //! Renews the node agent's lease with the helper. If the lease expires because the node agent has
 //! died or stalled, the helper kills all VMs.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -29,7 +28,7 @@ pub(crate) async fn renew(
 }
 
 /// Renews the lease until this process exits.
-pub(crate) async fn renew_forever(helper: &Arc<Helper>, lease: Duration) -> Infallible {
+pub(crate) async fn renew_forever(helper: &Arc<Helper>, lease: Duration) -> ! {
     loop {
         sleep(lease / RENEWALS).await;
         if let Err(error) = renew(helper, Some(lease)).await {

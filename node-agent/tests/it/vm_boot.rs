@@ -280,7 +280,7 @@ fn child_process_main() {
         send.write_all(b"e").await.unwrap();
         tokio::spawn(async move { while send.write_all(&[9; 50_000]).await.is_ok() {} });
         let mut buffer = vec![0; 1 << 20];
-        for round in 0.. {
+        for round in 0..=u64::MAX {
             recv.read_exact(&mut buffer).await.unwrap();
             if round == 3 {
                 println!("in the middle");

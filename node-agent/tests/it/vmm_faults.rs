@@ -18,8 +18,8 @@ const START_REQUESTS: [&str; 3] = ["vmm.ping", "vm.create", "vm.boot"];
 
 /// Copies the fake VMM to a file name that selects `fault`.
 fn fake(dir: &Path, fault: &str) -> PathBuf {
-    let test = std::env::current_exe().unwrap();
-    let built = test.parent().unwrap().with_file_name("examples/fake-vmm");
+    let agent = Path::new(env!("CARGO_BIN_EXE_towline-node-agent"));
+    let built = agent.with_file_name("examples/fake-vmm");
     let to = dir.join(format!("fake-vmm.{fault}"));
     std::fs::copy(&built, &to).unwrap_or_else(|error| panic!("{}: {error}", built.display()));
     to

@@ -5,7 +5,7 @@ settings='"Cmd":["node"]'
 user=1000:1000
 test="node /tmp/test/test.js"
 node_mirror=${NODE_MIRROR:-https://nodejs.org/dist}
-node_release=${NODE_RELEASE:-latest-v24.x}
+node_release=${NODE_RELEASE:-latest-v26.x}
 # The official image has this last release of Yarn 1.
 npm_registry=${NPM_REGISTRY:-https://registry.npmjs.org}
 yarn_archive=yarn/-/yarn-1.22.22.tgz

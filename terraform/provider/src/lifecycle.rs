@@ -50,13 +50,12 @@ impl ResourceLifecycle<'_> {
         planned: &Value,
         config: &Value,
     ) -> (Value, Vec<Diagnostic>) {
-        let op;
-        let result;
-        if planned.is_null() {
-            op = self.begin("delete", prior);
-            result = self.resource.delete(&op, prior).await.map(|()| Value::Null);
+        let (op, result) = if planned.is_null() {
+            let op = self.begin("delete", prior);
+            let result = self.resource.delete(&op, prior).await.map(|()| Value::Null);
+            (op, result)
         } else {
-            op = self.begin(if prior.is_null() { "create" } else { "update" }, planned);
+            let op = self.begin(if prior.is_null() { "create" } else { "update" }, planned);
             let observed = if prior.is_null() {
                 self.create(&op, planned, config).await
             } else if self.schema.changes_cluster(prior, planned) {
@@ -64,8 +63,8 @@ impl ResourceLifecycle<'_> {
             } else {
                 Ok(Value::Null)
             };
-            result = observed.map(|observed| self.schema.resolve(planned, &observed));
-        }
+            (op, observed.map(|observed| self.schema.resolve(planned, &observed)))
+        };
 
         let mut diagnostics = op.warnings.take();
         let state = result.unwrap_or_else(|error| {

@@ -417,9 +417,11 @@ pub fn bin_dir() -> PathBuf {
     if let Some(folder) = std::env::var_os("TOWLINE_BIN_DIR") {
         return folder.into();
     }
+
+    // Cargo puts the programs into the profile's directory, and the tests somewhere below it.
     let test = std::env::current_exe().expect("the test's own path");
-    let folder = test.parent().expect("a folder");
-    if folder.ends_with("deps") { folder.parent().expect("a folder").into() } else { folder.into() }
+    let mut folders = test.ancestors().skip(1);
+    folders.find(|folder| folder.join("tow").is_file()).expect("`tow` has been built").into()
 }
 
 /// Returns this process's `PATH` without the developer's own toolchains, which the local image would

@@ -1,5 +1,4 @@
 //! File systems that ignore case, mounted by `tests/support/file_systems.py`.
-#![expect(clippy::unwrap_used, reason = "a panic in a helper fails the test")]
 
 use std::fs::File;
 use std::io::{BufRead as _, BufReader};

@@ -16,6 +16,8 @@ work=$(cd "$releases" && mktemp -d "$PWD/.build.XXXXXX")
 trap 'rm -rf "$work"' EXIT
 git -C "$root" archive "$commit" | tar -x -C "$work"
 echo "building $1" >&2
+# The current toolchain builds it, so that no older one must be installed.
+cp "$root/rust-toolchain.toml" "$work"
 CARGO_INCREMENTAL=0 CARGO_PROFILE_DEV_DEBUG=false CARGO_PROFILE_DEV_LTO=off CARGO_TARGET_DIR="$work/target" \
   make --no-print-directory -C "$work" build
 mkdir "$work/bin"

@@ -54,7 +54,7 @@ pub const TABLE: &[(&str, &str, &[&str])] = &[
         &["towline-system", "towline-proto", "towline-filesync", "towline-streams"],
     ),
     ("towline-images", "lib/images", &["towline-system", "towline-proto", "towline-proxy"]),
-    ("towline-attest", "lib/attest", &["towline-proto"]),
+    ("towline-attest", "lib/attest", &[]),
     ("towline-audit", "lib/audit", &["towline-proto"]),
     ("towline-bucket", "lib/bucket", &["towline-settings", "towline-proto", "towline-proxy"]),
     (

@@ -6,7 +6,6 @@
 //! the sender.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -163,12 +162,12 @@ impl Flow {
         let _count = self.forwarder.count();
         tokio::select! {
             () = self.queue.idle() => {}
-            never = self.forward() => match never {},
+            never = self.forward() => never,
         }
     }
 
     /// Forwards datagrams, opening a new stream on demand after each one ends.
-    async fn forward(&self) -> Infallible {
+    async fn forward(&self) -> ! {
         let mut backoff = ReconnectBackoff::up_to(MAX_BACKOFF);
         loop {
             let first = self.queue.next().await;
@@ -208,16 +207,11 @@ impl Flow {
         let opened = Notify::new();
         tokio::select! {
             ended = self.receive(&mut reader, &opened) => ended,
-            never = self.send(first, &mut writer, &opened) => match never {},
+            never = self.send(first, &mut writer, &opened) => never,
         }
     }
 
-    async fn send(
-        &self,
-        first: Bytes,
-        writer: &mut FrameWriter<LinkSend>,
-        opened: &Notify,
-    ) -> Infallible {
+    async fn send(&self, first: Bytes, writer: &mut FrameWriter<LinkSend>, opened: &Notify) -> ! {
         if writer.send(&Frame::raw(FrameKind::EgressDatagram, first)).await.is_ok() {
             // Only the first datagram is sent again after a refusal, so the others stay queued until
             // the guest has accepted the stream.

@@ -10,7 +10,7 @@ use url::Url;
 use super::{Definition, OAuth, RemoteTransport};
 
 /// The image of servers from npm. It also carries the connections to remote servers.
-const NODE_IMAGE: &str = "node:24.21.0-trixie";
+const NODE_IMAGE: &str = "node:26.15.1-trixie";
 
 /// A program that downloads a package and runs it.
 struct Runner {

@@ -46,6 +46,7 @@ pub(super) enum HttpError {
 /// Returns a TLS configuration that trusts what this machine trusts.
 pub(crate) async fn tls_config() -> io::Result<ClientConfig> {
     let (roots, _) = tokio::task::spawn_blocking(towline_images::registry::system_roots).await?;
+    #[expect(deprecated, reason = "ring is the only provider; deny.toml says why")]
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let builder =
         ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();

@@ -405,8 +405,6 @@ impl AsyncWrite for Search<'_> {
 
 #[cfg(test)]
 mod tests {
-    use tokio::io::AsyncWriteExt as _;
-
     use super::*;
 
     #[tokio::test]

@@ -74,7 +74,7 @@ impl Node {
     fn lets_pass(&self, len: usize) -> bool {
         let sent = self.sent.fetch_add(len as u64, Ordering::Relaxed);
         let cut = |at| (sent >= at).then_some(u64::MAX);
-        self.cut_at.fetch_update(Ordering::Relaxed, Ordering::Relaxed, cut).is_err()
+        self.cut_at.try_update(Ordering::Relaxed, Ordering::Relaxed, cut).is_err()
     }
 
     /// Syncs both trees and returns the bytes uploaded.

@@ -63,7 +63,7 @@ fn since(text: &str, now: Timestamp, zone: TimeZone) -> Result<u64, ValueError> 
     }
 
     // A date or a time without an offset is in the local time zone.
-    let local = text.parse::<civil::DateTime>().and_then(|time| time.to_zoned(zone));
+    let local = text.parse::<civil::DateTime>().and_then(|time| time.to_zoned_datetime(zone));
     local.map(|time| unix_ms(time.timestamp())).map_err(|_| ValueError::Time)
 }
 

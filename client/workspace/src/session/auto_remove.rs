@@ -3,7 +3,6 @@
 //! A sandbox that this module retains stays until `tow rm`. The cluster removes one with a timeout
 //! whose client has died, so a client that is alive takes charge of its sandbox in time.
 
-use std::convert::Infallible;
 use std::time::Duration;
 
 use tokio::sync::Notify;
@@ -156,7 +155,7 @@ fn may_be_abandoned(sandbox: &v1::Sandbox) -> bool {
 
 /// Takes charge of a sandbox as soon as the cluster stops it, so that the last sync has as much time
 /// as it needs. Never returns.
-pub(super) async fn outlast_timeout(cluster: &Cluster, sandbox: &v1::Sandbox) -> Infallible {
+pub(super) async fn outlast_timeout(cluster: &Cluster, sandbox: &v1::Sandbox) -> ! {
     let has_stopped = Notify::new();
     let watch = async {
         loop {

@@ -1,6 +1,5 @@
 //! The listener of the ingress.
 
-use std::convert::Infallible;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -148,7 +147,7 @@ async fn answer(
         let site = site.clone();
         let connection = Arc::clone(&connection);
         Box::pin(async move {
-            Ok::<_, Infallible>(dispatch(&site.ingress, site.api, &connection, request).await)
+            Ok::<_, !>(dispatch(&site.ingress, site.api, &connection, request).await)
         })
     });
 

@@ -40,6 +40,7 @@ impl Fetcher {
             Some(path) => read_certificates(path)?,
             None => rustls_native_certs::load_native_certs().certs,
         });
+        #[expect(deprecated, reason = "ring is the only provider; deny.toml says why")]
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let tls = ClientConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()

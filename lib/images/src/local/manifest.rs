@@ -113,7 +113,8 @@ impl Manifest {
             return Err(BadManifest("truncated"));
         }
 
-        let devices = rest[..devices_len * 8].chunks_exact(8).map(le_u64).collect();
+        let (devices, _) = rest[..devices_len * 8].as_chunks();
+        let devices = devices.iter().copied().map(u64::from_le_bytes).collect();
         let strings_at = bytes.len() - strings_len;
         let records_at = strings_at - records_len;
         let manifest = Manifest { digest, devices, count, bytes, records_at, strings_at };

@@ -38,6 +38,7 @@ pub(crate) fn client_config(registry: &str, insecure: bool) -> Result<ClientConf
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(trusted.iter().cloned());
 
+    #[expect(deprecated, reason = "ring is the only provider; deny.toml says why")]
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let chains =
         WebPkiServerVerifier::builder_with_provider(Arc::new(roots), Arc::clone(&provider));

@@ -172,9 +172,8 @@ fn base64(run: &[u8]) -> Option<Vec<u8>> {
 
 /// Decodes hexadecimal digits up to the first other character.
 fn hex(run: &[u8]) -> Vec<u8> {
-    run.chunks_exact(2)
-        .map_while(|pair| u8::from_str_radix(str::from_utf8(pair).ok()?, 16).ok())
-        .collect()
+    let (pairs, _) = run.as_chunks::<2>();
+    pairs.iter().map_while(|pair| u8::from_str_radix(str::from_utf8(pair).ok()?, 16).ok()).collect()
 }
 
 /// Returns whether the bytes are the beginning of a UTF-8 text.

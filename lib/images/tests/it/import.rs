@@ -603,7 +603,8 @@ proptest::proptest! {
             bytes[at] = value;
         }
         if fix_checksums {
-            for block in bytes.chunks_exact_mut(512).filter(|block| &block[257..262] == b"ustar") {
+            let (blocks, _) = bytes.as_chunks_mut::<512>();
+            for block in blocks.iter_mut().filter(|block| &block[257..262] == b"ustar") {
                 block[148..156].fill(b' ');
                 let sum: u32 = block.iter().map(|byte| u32::from(*byte)).sum();
                 block[148..156].copy_from_slice(format!("{sum:06o}\0 ").as_bytes());

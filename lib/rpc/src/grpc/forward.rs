@@ -1,6 +1,5 @@
 //! Forwards gRPC calls from a Unix socket to a channel, without decoding them.
 
-use std::convert::Infallible;
 use std::io;
 
 use hyper::body::Incoming;
@@ -43,7 +42,7 @@ pub async fn serve(socket: UnixStream, upstream: impl Upstream) {
         let upstream = upstream.clone();
         async move {
             let response = forward(request, upstream).await;
-            Ok::<_, Infallible>(response.unwrap_or_else(|error| Status::from(error).into_http()))
+            Ok::<_, !>(response.unwrap_or_else(|error| Status::from(error).into_http()))
         }
     });
     let server = http2::Builder::new(TokioExecutor::new());

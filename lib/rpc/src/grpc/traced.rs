@@ -94,7 +94,6 @@ async fn respond_in_span<R, E>(
 
 #[cfg(test)]
 mod tests {
-    use std::convert::Infallible;
 
     use opentelemetry_sdk::trace::SdkTracerProvider;
     use tower::service_fn;
@@ -106,7 +105,7 @@ mod tests {
         trace::record(&SdkTracerProvider::builder().build());
         let service = service_fn(|_: Request<()>| async {
             tokio::task::yield_now().await;
-            Ok::<_, Infallible>(Response::new(trace::traceparent()))
+            Ok::<_, !>(Response::new(trace::traceparent()))
         });
         let mut client = TracedChannel(TracedService(service));
         let span = Span::with_remote_parent("laptop", "");

@@ -184,6 +184,7 @@ fn http(
         _ => return Err("the OTLP endpoint must start with http:// or https://".into()),
     };
 
+    #[expect(deprecated, reason = "ring is the only provider; deny.toml says why")]
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let tls =
         ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions()?;

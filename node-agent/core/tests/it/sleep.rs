@@ -356,7 +356,8 @@ proptest! {
                 cpu: at(computed.sum::<u64>() + now / 100),
             };
             last_lost = if lost.contains(&number) { now } else { last_lost };
-            let is_idle = timer.sample(at(now), Some(sample).filter(|_| !lost.contains(&number)));
+            let received = if lost.contains(&number) { None } else { Some(sample) };
+            let is_idle = timer.sample(at(now), received);
             // The first and the last twentieth of an interval of computation are only a trace.
             let slack = |kind| if kind == 2 { interval_ms / 20 } else { 0 };
             let noticed = begun.iter().filter(|((from, _), kind)| from + slack(*kind) <= now);

@@ -14,7 +14,8 @@ use std::os::unix::fs::{DirBuilderExt as _, FileExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 
 use russh_sftp::protocol::{
-    self, Attrs, Data, FileAttributes, Handle, Name, OpenFlags, Packet, Status, StatusCode, Version,
+    self, Attrs, Data, FileAttributes, Handle, Name, OpenFlags, Packet, SftpHandle, Status,
+    StatusCode, Version,
 };
 use russh_sftp::server::{Config, Handler, StatusReply};
 use tokio::net::unix::pipe;
@@ -50,7 +51,7 @@ pub(super) fn run(_: &[OsString]) -> io::Result<()> {
 
 /// The state of one client.
 struct Server {
-    handles: BTreeMap<String, Open>,
+    handles: BTreeMap<SftpHandle, Open>,
     last_handle: u64,
     /// Dropped with the server, at the end of the input.
     _alive: oneshot::Sender<()>,
@@ -126,12 +127,12 @@ impl Server {
             return Err(failure("too many open files"));
         }
         self.last_handle += 1;
-        let handle = self.last_handle.to_string();
+        let handle = SftpHandle::from(self.last_handle.to_string());
         self.handles.insert(handle.clone(), open()?);
         Ok(Handle { id, handle })
     }
 
-    fn file(&self, handle: &str) -> Reply<&File> {
+    fn file(&self, handle: &SftpHandle) -> Reply<&File> {
         match self.handles.get(handle) {
             Some(Open::File(file)) => Ok(file),
             Some(Open::Directory(_)) | None => Err(failure("not an open file")),
@@ -167,11 +168,11 @@ impl Handler for Server {
         self.insert(id, || options.open(path).map(Open::File))
     }
 
-    async fn close(&mut self, id: u32, handle: String) -> Reply<Status> {
+    async fn close(&mut self, id: u32, handle: SftpHandle) -> Reply<Status> {
         self.handles.remove(&handle).map(|_| ok(id)).ok_or_else(|| failure("not an open file"))
     }
 
-    async fn read(&mut self, id: u32, handle: String, offset: u64, length: u32) -> Reply<Data> {
+    async fn read(&mut self, id: u32, handle: SftpHandle, offset: u64, length: u32) -> Reply<Data> {
         let mut data = vec![0; length.min(DATA_MAX) as usize];
         let read = self.file(&handle)?.read_at(&mut data, offset)?;
         if read == 0 && length > 0 {
@@ -181,7 +182,13 @@ impl Handler for Server {
         Ok(Data { id, data })
     }
 
-    async fn write(&mut self, id: u32, handle: String, at: u64, data: Vec<u8>) -> Reply<Status> {
+    async fn write(
+        &mut self,
+        id: u32,
+        handle: SftpHandle,
+        at: u64,
+        data: Vec<u8>,
+    ) -> Reply<Status> {
         self.file(&handle)?.write_all_at(&data, at)?;
         Ok(ok(id))
     }
@@ -194,7 +201,7 @@ impl Handler for Server {
         Ok(Attrs { id, attrs: attributes::of(&fs::symlink_metadata(exact(&path)?)?) })
     }
 
-    async fn fstat(&mut self, id: u32, handle: String) -> Reply<Attrs> {
+    async fn fstat(&mut self, id: u32, handle: SftpHandle) -> Reply<Attrs> {
         Ok(Attrs { id, attrs: attributes::of(&self.file(&handle)?.metadata()?) })
     }
 
@@ -207,7 +214,12 @@ impl Handler for Server {
         Ok(ok(id))
     }
 
-    async fn fsetstat(&mut self, id: u32, handle: String, attrs: FileAttributes) -> Reply<Status> {
+    async fn fsetstat(
+        &mut self,
+        id: u32,
+        handle: SftpHandle,
+        attrs: FileAttributes,
+    ) -> Reply<Status> {
         let file = self.file(&handle)?;
         if let Some(size) = attrs.size {
             file.set_len(size)?;
@@ -221,7 +233,7 @@ impl Handler for Server {
         self.insert(id, || fs::read_dir(path).map(Open::Directory))
     }
 
-    async fn readdir(&mut self, id: u32, handle: String) -> Reply<Name> {
+    async fn readdir(&mut self, id: u32, handle: SftpHandle) -> Reply<Name> {
         let Some(Open::Directory(entries)) = self.handles.get_mut(&handle) else {
             return Err(failure("not an open directory"));
         };

@@ -31,7 +31,7 @@ pub(crate) async fn wait_for_exit(
     let ready = tokio::select! {
         biased;
         ready = exit.ready() => ready,
-        never = memory::watch(exec, cgroup) => match never {},
+        never = memory::watch(exec, cgroup) => never,
     };
     let mut status = match ready.and_then(|()| wait4(pid)) {
         Ok(status) => status,

@@ -185,7 +185,8 @@ impl Process {
         if POLLS.contains(&number) {
             // Each entry is a `struct pollfd`: the descriptor, the wanted events and the result.
             let entries = self.memory(first, second.min(EXAMINED_MAX as u64) * 8)?;
-            return Ok(entries.chunks_exact(8).any(|entry| {
+            let (entries, _) = entries.as_chunks::<8>();
+            return Ok(entries.iter().any(|entry| {
                 let descriptor = u32::from_ne_bytes([entry[0], entry[1], entry[2], entry[3]]);
                 let events = i16::from_ne_bytes([entry[4], entry[5]]);
                 self.inputs.contains(&descriptor.into()) && events & libc::POLLIN != 0

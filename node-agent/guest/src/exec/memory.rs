@@ -3,7 +3,6 @@
 //! A shell only prints "Killed", and may run for hours afterwards. Its client is therefore told at
 //! once, and not only with the exit status.
 
-use std::convert::Infallible;
 use std::time::Duration;
 
 use towline_proto::v1::MemoryKills;
@@ -15,8 +14,8 @@ use crate::workload::ExecCgroup;
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Records the kills whenever the command has a client.
-pub(super) async fn watch(exec: &Exec, cgroup: Option<&ExecCgroup>) -> Infallible {
-    let Some(cgroup) = cgroup else { return std::future::pending().await };
+pub(super) async fn watch(exec: &Exec, cgroup: Option<&ExecCgroup>) -> ! {
+    let Some(cgroup) = cgroup else { std::future::pending().await };
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
         exec.until(|state| state.is_owned().then_some(())).await;

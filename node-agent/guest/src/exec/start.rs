@@ -255,7 +255,8 @@ pub(super) async fn child_result(
 
     let mut pid = None;
     let mut failure = None;
-    for chunk in bytes.chunks_exact(REPORT_LEN) {
+    let (chunks, _) = bytes.as_chunks::<REPORT_LEN>();
+    for chunk in chunks {
         let number = i32::from_le_bytes([chunk[1], chunk[2], chunk[3], chunk[4]]);
         match Stage::from_number(chunk[0]) {
             Some(Stage::Pid) => pid = u32::try_from(number).ok(),

@@ -65,7 +65,8 @@ pub(super) fn with_other_change_time(
         let offset = table_offset(disk, group)? + u64::from(position) * INODE_BYTES as u64;
         disk.read_exact_at(batch, offset)?;
 
-        for (number, inode) in (first..).zip(batch.chunks_exact(INODE_BYTES)) {
+        let (inodes, _) = batch.as_chunks::<INODE_BYTES>();
+        for (number, inode) in (first..).zip(inodes) {
             if change_time(inode) != expected {
                 others.push(number);
             }

@@ -1,6 +1,5 @@
 //! A proxy with a scripted server behind it, and clients for it.
 
-use std::convert::Infallible;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
@@ -14,7 +13,7 @@ use http_body_util::BodyExt;
 use hyper::body::{Body, Frame, Incoming};
 use hyper::{client, server};
 use hyper_util::rt::{TokioExecutor, TokioIo};
-use rustls::crypto::ring::default_provider;
+use rustls::crypto::CryptoProvider;
 use rustls::pki_types::{CertificateDer, PrivatePkcs8KeyDer, ServerName};
 use rustls::{ClientConfig, RootCertStore, ServerConfig};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, DuplexStream, duplex};
@@ -42,12 +41,12 @@ pub(crate) type Writer = mpsc::UnboundedSender<Frame<Bytes>>;
 
 impl Body for Feed {
     type Data = Bytes;
-    type Error = Infallible;
+    type Error = !;
 
     fn poll_frame(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
+    ) -> Poll<Option<Result<Frame<Bytes>, !>>> {
         let Some(frames) = &mut self.0 else { return Poll::Ready(None) };
         frames.poll_recv(context).map(|frame| frame.map(Ok))
     }
@@ -130,7 +129,7 @@ impl World {
         let names = [name.unwrap_or(HOST).to_owned()];
         let identity = rcgen::generate_simple_self_signed(names).unwrap();
         let key = PrivatePkcs8KeyDer::from(identity.signing_key.serialize_der());
-        let mut config = ServerConfig::builder_with_provider(Arc::new(default_provider()))
+        let mut config = ServerConfig::builder_with_provider(provider())
             .with_safe_default_protocol_versions()
             .unwrap()
             .with_no_client_auth()
@@ -295,7 +294,7 @@ impl Hooks for TestHooks {
 pub(crate) fn client_config(root: &[u8], protocol: &str) -> Arc<ClientConfig> {
     let mut roots = RootCertStore::empty();
     roots.add(CertificateDer::from(root)).unwrap();
-    let mut config = ClientConfig::builder_with_provider(Arc::new(default_provider()))
+    let mut config = ClientConfig::builder_with_provider(provider())
         .with_safe_default_protocol_versions()
         .unwrap()
         .with_root_certificates(roots)
@@ -409,4 +408,10 @@ pub(crate) fn noise(length: usize) -> Vec<u8> {
 
 pub(crate) fn trailers(name: &'static str, value: &str) -> Frame<Bytes> {
     Frame::trailers([(name.parse().unwrap(), value.parse().unwrap())].into_iter().collect())
+}
+
+fn provider() -> Arc<CryptoProvider> {
+    #[expect(deprecated, reason = "ring is the only provider; deny.toml says why")]
+    let provider = rustls::crypto::ring::default_provider();
+    Arc::new(provider)
 }

@@ -15,6 +15,7 @@ const VALUE: &str = "the-real-value";
 pub(super) fn client_config(trusted: &[u8]) -> Arc<ClientConfig> {
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates([trusted.into()]);
+    #[expect(deprecated, reason = "ring is the only provider; deny.toml says why")]
     let builder = ClientConfig::builder_with_provider(Arc::new(crypto::ring::default_provider()));
     let builder = builder.with_safe_default_protocol_versions().unwrap();
     Arc::new(builder.with_root_certificates(roots).with_no_client_auth())
@@ -32,6 +33,7 @@ impl Server {
         let names = ["api.example".to_owned(), "other.example".to_owned()];
         let key = rcgen::generate_simple_self_signed(names).unwrap();
         let private = PrivatePkcs8KeyDer::from(key.signing_key.serialize_der());
+        #[expect(deprecated, reason = "ring is the only provider; deny.toml says why")]
         let config =
             ServerConfig::builder_with_provider(Arc::new(crypto::ring::default_provider()))
                 .with_safe_default_protocol_versions()

@@ -3,7 +3,6 @@
 //! The archive is imported like one from an operator. The cluster's database changes only when the
 //! control plane accepts the report, so a failure at any step leaves the current one.
 
-use std::convert::Infallible;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -62,7 +61,7 @@ impl RefreshError {
 }
 
 /// Makes each assigned attempt, and abandons it if the control plane withdraws it.
-pub(crate) async fn refresh_forever(images: &Images, peers: &Peers) -> Infallible {
+pub(crate) async fn refresh_forever(images: &Images, peers: &Peers) -> ! {
     let mut updates = peers.duties();
     loop {
         let duty = updates.borrow_and_update().refresh.clone();
@@ -75,17 +74,17 @@ pub(crate) async fn refresh_forever(images: &Images, peers: &Peers) -> Infallibl
         let replaced = async { updates.wait_for(|duties| duties.refresh != duty).await.is_ok() };
 
         let has_sender = tokio::select! {
-            never = Box::pin(work) => match never {},
+            never = Box::pin(work) => never,
             has_sender = replaced => has_sender,
         };
         if !has_sender {
-            return std::future::pending().await;
+            std::future::pending::<!>().await;
         }
     }
 }
 
 /// Makes an attempt and reports it. The control plane then withdraws the duty, which ends this function.
-async fn carry_out(images: &Images, peers: &Peers, duty: &v1::RefreshDuty) -> Infallible {
+async fn carry_out(images: &Images, peers: &Peers, duty: &v1::RefreshDuty) -> ! {
     let outcome = timeout(ATTEMPT_TIMEOUT, attempt(images, peers, &duty.url)).await;
     let mut report =
         v1::ReportDatabaseRefreshRequest { attempt: duty.attempt, ..Default::default() };

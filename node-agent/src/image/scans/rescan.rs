@@ -4,7 +4,6 @@
 //! recorded. A node without Syft or Grype reports nothing, so that another holder's result counts.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::time::Duration;
 
 use tokio::time::{Instant, timeout};
@@ -45,7 +44,7 @@ impl Schedule {
 }
 
 /// Keeps a copy of the database, and scans the assigned images.
-pub(crate) async fn rescan_forever(images: &Images, peers: &Peers) -> Infallible {
+pub(crate) async fn rescan_forever(images: &Images, peers: &Peers) -> ! {
     let mut updates = peers.duties();
     let mut schedule = Schedule::default();
     let mut last_problem = String::new();
@@ -79,7 +78,7 @@ pub(crate) async fn rescan_forever(images: &Images, peers: &Peers) -> Infallible
 
         let wait = if is_pending { POLL_INTERVAL } else { Duration::MAX };
         if let Ok(Err(_)) = timeout(wait, updates.changed()).await {
-            return std::future::pending().await;
+            std::future::pending::<!>().await;
         }
     }
 }

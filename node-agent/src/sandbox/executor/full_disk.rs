@@ -4,7 +4,6 @@
 //! watches the free space, the more often the less there is. It also keeps a reserve file, whose space
 //! takes the writes that are under way when the sandboxes are paused.
 
-use std::convert::Infallible;
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -36,7 +35,7 @@ const READ_ONLY: &str =
 
 impl EffectExecutor {
     /// Tells the core whenever the file system of `data_dir` becomes full, or has room again.
-    pub(crate) async fn watch_disk(self: Arc<Self>, data_dir: PathBuf) -> Infallible {
+    pub(crate) async fn watch_disk(self: Arc<Self>, data_dir: PathBuf) -> ! {
         let reserve = data_dir.join(RESERVE);
         let mut is_full = false;
         let mut has_reserve = false;

@@ -1,6 +1,5 @@
 //! Boots a sandbox with GPUs, and stops it when one fails or when it leaves them idle.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -64,7 +63,7 @@ impl EffectExecutor {
             tokio::select! {
                 _ = guest.vm.wait_exit() => {}
                 () = watcher.inputs.closed() => {}
-                never = watcher.run(&guest) => match never {},
+                never = watcher.run(&guest) => never,
             }
         });
     }
@@ -79,7 +78,7 @@ struct Watcher {
 }
 
 impl Watcher {
-    async fn run(&self, guest: &Guest) -> Infallible {
+    async fn run(&self, guest: &Guest) -> ! {
         let mut timer = GpuIdleTimer::new(self.idle_max, boottime());
         let mut inventory = self.inventory.clone();
         loop {

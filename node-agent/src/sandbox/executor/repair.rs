@@ -1,7 +1,6 @@
 //! The steps of a start whose guest refuses the disk: the [repair](crate::sandbox::repair), the
 //! second start, and what the user is told.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -74,7 +73,7 @@ impl EffectExecutor {
         self.notify(Input::GuestNotice { sandbox, run, text }).await;
         let repaired = tokio::select! {
             repaired = self.repair(driver.as_ref(), assignment, fault) => repaired,
-            never = self.postpone_deadline(sandbox, run) => match never {},
+            never = self.postpone_deadline(sandbox, run) => never,
         };
         self.notify(Input::DiskRepairing { sandbox, run }).await;
         self.notify(Input::GuestNotice { sandbox, run, text: String::new() }).await;
@@ -110,7 +109,7 @@ impl EffectExecutor {
         })
     }
 
-    async fn postpone_deadline(&self, sandbox: SandboxId, run: Run) -> Infallible {
+    async fn postpone_deadline(&self, sandbox: SandboxId, run: Run) -> ! {
         loop {
             self.notify(Input::DiskRepairing { sandbox, run }).await;
             tokio::time::sleep(PROGRESS_INTERVAL).await;

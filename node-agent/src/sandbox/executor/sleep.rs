@@ -3,7 +3,6 @@
 //! The guest's file systems are synced before its memory is saved, so the loss of an image loses no
 //! written data. A node agent that dies before the VM has exited leaves it to be adopted, as after a fork.
 
-use std::convert::Infallible;
 use std::fs;
 use std::io;
 use std::sync::{Arc, PoisonError};
@@ -138,7 +137,7 @@ impl EffectExecutor {
             biased;
             turn = turn => turn,
             exit = guest.vm.wait_exit() => return Err(io::Error::other(exit.to_string()).into()),
-            never = self.postpone_hibernation(sandbox, run) => match never {},
+            never = self.postpone_hibernation(sandbox, run) => never,
         };
 
         let plan = self.plan(guest, memory_id).await;
@@ -167,7 +166,7 @@ impl EffectExecutor {
         })
     }
 
-    async fn postpone_hibernation(&self, sandbox: SandboxId, run: Run) -> Infallible {
+    async fn postpone_hibernation(&self, sandbox: SandboxId, run: Run) -> ! {
         loop {
             sleep(PROGRESS_INTERVAL).await;
             self.notify(Input::VmSaving { sandbox, run }).await;

@@ -88,10 +88,10 @@ impl TestHelper {
     }
 }
 
-/// Returns the path of the helper binary, which is built beside the test binary.
+/// Returns the path of the helper binary, which is built beside the node agent.
 fn program() -> PathBuf {
-    let test = std::env::current_exe().unwrap();
-    let built = test.parent().and_then(Path::parent).unwrap().join("towline-node-helper");
+    let agent = Path::new(env!("CARGO_BIN_EXE_towline-node-agent"));
+    let built = agent.with_file_name("towline-node-helper");
     assert!(built.exists(), "{} is built with the workspace", built.display());
     built
 }

@@ -2,7 +2,6 @@
 //! once, and records all of them.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::future::{Ready, ready};
 use std::pin::Pin;
 use std::sync::{Arc, Mutex};
@@ -65,10 +64,10 @@ impl tonic::server::NamedService for Api {
 
 impl tonic::codegen::Service<http::Request<Body>> for Api {
     type Response = http::Response<Body>;
-    type Error = Infallible;
-    type Future = Ready<Result<Self::Response, Infallible>>;
+    type Error = !;
+    type Future = Ready<Result<Self::Response, !>>;
 
-    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), !>> {
         Poll::Ready(Ok(()))
     }
 

@@ -241,7 +241,8 @@ mod tests {
         check(&archive(&files)[..], &digest, Some(folder.path())).unwrap();
         for (path, bytes) in &files {
             let found = fs::read(folder.path().join(path)).ok();
-            assert_eq!(found.as_ref(), Some(bytes).filter(|_| path != "manifest.json"), "{path}");
+            let expected = if path == "manifest.json" { None } else { Some(bytes) };
+            assert_eq!(found.as_ref(), expected, "{path}");
         }
         check(&archive(&files)[..], &digest, None).unwrap();
     }

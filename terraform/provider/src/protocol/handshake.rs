@@ -91,6 +91,7 @@ fn is_usable(base: &Path) -> bool {
 fn self_signed() -> anyhow::Result<(TlsAcceptor, Vec<u8>)> {
     let issued = rcgen::generate_simple_self_signed(["localhost".to_owned()])?;
     let key = PrivatePkcs8KeyDer::from(issued.signing_key.serialize_der());
+    #[expect(deprecated, reason = "ring is the only provider; deny.toml says why")]
     let crypto = Arc::new(rustls::crypto::ring::default_provider());
     let mut config = ServerConfig::builder_with_provider(crypto)
         .with_protocol_versions(&[&rustls::version::TLS13])?

@@ -1,7 +1,6 @@
 //! The gRPC server. It passes each call on as bytes, so a call runs to its end even if Terraform
 //! stops waiting for it.
 
-use std::convert::Infallible;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -74,10 +73,7 @@ struct Router {
 }
 
 impl Router {
-    async fn route(
-        self,
-        request: http::Request<Incoming>,
-    ) -> Result<http::Response<Body>, Infallible> {
+    async fn route(self, request: http::Request<Incoming>) -> Result<http::Response<Body>, !> {
         let path = request.uri().path().to_owned();
         // Terraform also opens go-plugin's streams for stdio and for brokering, which are optional.
         if path != SHUTDOWN && !path.starts_with(PROVIDER_SERVICE) {

@@ -1,5 +1,4 @@
 //! Docker's commands and flags, and files as people save them.
-#![expect(clippy::unwrap_used, reason = "helpers of tests: a panic is the failure")]
 
 use std::fs;
 use std::path::Path;

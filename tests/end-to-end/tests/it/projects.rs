@@ -1,5 +1,4 @@
 //! Projects, roles and autoscaled pools, as an operator and two tenants use them.
-#![expect(clippy::unwrap_used, reason = "helpers of tests")]
 
 use std::path::Path;
 

@@ -1,6 +1,5 @@
 //! Runs the steps of a build in its sandbox, and saves that sandbox as an image.
 
-use std::convert::Infallible;
 use std::io::Cursor;
 use std::time::Duration;
 
@@ -296,7 +295,7 @@ impl<'a> Builder<'a> {
         let starting = async {
             self.run(self.shell(self.variables.get(START_VARIABLE)), empty(), self.log.writer())
                 .await?;
-            std::future::pending::<Result<Infallible>>().await
+            std::future::pending::<Result<!>>().await
         };
 
         let probing = async {
