@@ -111,7 +111,8 @@ impl Patterns {
             // A `.towignore` line goes to the crate as it is, if that accepts it. Others are translated.
             let is_added = grammar == Grammar::Towignore
                 && str::from_utf8(&line).is_ok_and(|line| {
-                    !line.contains("[:") && builder.add_line(source.clone(), line).is_ok()
+                    !line.contains("[:")
+                        && builder.add_line(source.clone(), trim_white_space(line)).is_ok()
                 });
             if !is_added && let Some(glob) = translate(&line, push_literal) {
                 let _ = builder.add_line(source.clone(), &glob);
@@ -258,6 +259,12 @@ fn next(text: &mut &str) -> Option<char> {
     first
 }
 
+/// Removes all kinds of trailing white space from a `.towignore` line, unless it ends with an escaped
+/// space. The author cannot see it, and it would keep the pattern from matching.
+fn trim_white_space(line: &str) -> &str {
+    if line.ends_with("\\ ") { line } else { line.trim_end() }
+}
+
 /// Removes trailing spaces that are not escaped.
 fn trim_spaces(line: &[u8]) -> &[u8] {
     let end = line.iter().rposition(|byte| *byte != b' ').map_or(0, |last| last + 1);
@@ -269,7 +276,7 @@ fn push_literal(glob: &mut String, character: char) {
     match character {
         '\\' => glob.push_str("[\\]"),
         '*' | '?' | '[' | '{' | '}' => glob.extend(['\\', character]),
-        // The crate would trim it from the end of a line.
+        // The crate would trim a space from the end of a line.
         space if space.is_whitespace() => glob.extend(['{', space, '}']),
         _ => glob.push(character),
     }
@@ -377,6 +384,7 @@ mod tests {
         }
         assert!(ignores(b"# comment\rfirst\rsecond\r", Grammar::Towignore, b"first"));
         assert!(ignores(b"# caf\xe9\nfirst\t\n", Grammar::Towignore, b"first"));
+        assert!(ignores("first\u{a0}\n".as_bytes(), Grammar::Towignore, b"first"));
     }
 
     #[test]

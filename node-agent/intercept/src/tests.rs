@@ -121,7 +121,9 @@ fn only_the_value_is_changed() {
 
         let headers = |url: &str, echo: &str| {
             let pairs = [("location", url), ("x-echo", echo)].into_iter();
-            let pairs = pairs.map(|(name, text)| (name.parse().unwrap(), text.parse().unwrap()));
+            let pairs = pairs.map(|(name, text)| {
+                (name.parse().unwrap(), http::HeaderValue::from_bytes(text.as_bytes()).unwrap())
+            });
             pairs.collect::<HeaderMap>()
         };
         let mut received = headers(&line(&spelling), &line(&spelling));

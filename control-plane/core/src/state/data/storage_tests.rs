@@ -295,16 +295,19 @@ fn a_last_holder_that_failed_its_check_does_not_count_as_a_second_copy() {
     let mut cluster = periodic();
     cluster.storage(What::ReviseRules(true)).unwrap();
     let id = cluster.checkpoint(CheckpointKind::Manual, 1);
-    let copy = v1::CopyCheckpointCommand { checkpoint_id: id.clone(), ..Default::default() };
-    let remove = v1::CopyCheckpointCommand { remove: NODES[1].to_vec(), ..copy.clone() };
-    cluster.storage(What::Copy(remove)).unwrap();
 
     let missing = || Outcome::Failed("no copy can be reached".to_owned());
-    cluster.0.recheck_copies(NodeId::from_bytes(NODES[0]), &mut Changes::default());
-    cluster.report("n1", &id, missing()).unwrap();
+    for (name, node) in [("n2", NODES[1]), ("n1", NODES[0])] {
+        cluster.0.recheck_copies(NodeId::from_bytes(node), &mut Changes::default());
+        cluster.report(name, &id, missing()).unwrap();
+    }
     assert_eq!(cluster.0.checkpoints.find(&id).unwrap().holders, [NODES[0]]);
 
-    let add = v1::CopyCheckpointCommand { add: NODES[1].to_vec(), ..copy };
+    let add = v1::CopyCheckpointCommand {
+        checkpoint_id: id.clone(),
+        add: NODES[1].to_vec(),
+        ..Default::default()
+    };
     cluster.storage(What::Copy(add)).unwrap();
     cluster.report("n2", &id, Outcome::Held(true)).unwrap();
     cluster.report("n1", &id, missing()).unwrap();
