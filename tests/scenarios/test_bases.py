@@ -235,7 +235,7 @@ class Node(Base, unittest.TestCase):
 
     def test_a_download_with_another_checksum_is_refused(self):
         shutil.copytree(mirror() / "node", damaged := mirror() / "damaged")
-        for archive in damaged.glob("*/*.tar.gz"):
+        for archive in damaged.glob("*/*.tar.xz"):
             tarfile.open(archive, "w:gz").close()
 
         failed = build_base("node", node="damaged", check=False)

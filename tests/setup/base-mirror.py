@@ -83,7 +83,7 @@ def mirror_node() -> Path:
     upstream, newest = value_after(RECIPES / "node/recipe.sh", "${node_mirror%/} $node_release").split()
     download(f"{upstream}/{NODE_RELEASE}/SHASUMS256.txt", MIRROR / "node" / newest / "SHASUMS256.txt")
 
-    archive = MIRROR / "node" / NODE_RELEASE / f"node-{NODE_RELEASE}-linux-x64.tar.gz"
+    archive = MIRROR / "node" / NODE_RELEASE / f"node-{NODE_RELEASE}-linux-x64.tar.xz"
     if not archive.exists():
         download(f"{upstream}/{NODE_RELEASE}/{archive.name}", archive)
     return archive
@@ -100,7 +100,7 @@ def mirror_yarn() -> Path:
 def main() -> None:
     subprocess.run([RECIPES / "build.sh", "--download-once", "debian"], check=True)
     needed = {*mirror_debian(), mirror_node(), mirror_yarn()}
-    for path in {*MIRROR.rglob("*.deb"), *MIRROR.rglob("*.tar.gz"), *MIRROR.rglob("*.tgz")} - needed:
+    for path in {*MIRROR.rglob("*.deb"), *MIRROR.rglob("*.tar.xz"), *MIRROR.rglob("*.tgz")} - needed:
         path.unlink()
 
 

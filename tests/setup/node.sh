@@ -3,7 +3,7 @@
 # /usr/local, because Debian 12's is too old. It never replaces or hides an existing installation.
 set -eu
 version=26.15.1
-checksum=1866b4e5a0116e006cdffd40c32980429760613406df18fa5e8900efd0a662cd
+checksum=382e7f8a496c242fcfa2063d23d7904cb5b0629a6cb059e26548f047511e41ae
 major=${version%%.*}
 
 if command -v node >/dev/null; then
@@ -23,7 +23,7 @@ name=node-v$version-linux-x64
 archive=$(mktemp)
 trap 'rm -f "$archive"' EXIT
 curl --fail --silent --show-error --location --output "$archive" \
-  "${NODE_MIRROR:-https://nodejs.org/dist}/v$version/$name.tar.gz"
+  "${NODE_MIRROR:-https://nodejs.org/dist}/v$version/$name.tar.xz"
 echo "$checksum  $archive" | sha256sum --check --quiet
-$as_root tar --extract --gzip --file="$archive" --directory=/usr/local --strip-components=1 \
+$as_root tar --extract --xz --file="$archive" --directory=/usr/local --strip-components=1 \
   --no-same-owner --no-overwrite-dir "$name/bin" "$name/lib" "$name/include"

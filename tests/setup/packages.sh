@@ -16,7 +16,7 @@ case "${1:-}" in
   test) needed="$needed strace:strace tmux:tmux vim.tiny:vim-tiny unsquashfs:squashfs-tools git:git busybox:busybox-static cpio:cpio ip:iproute2 ssh-agent:openssh-client rsync:rsync skopeo:skopeo umoci:umoci docker-registry:docker-registry mmdebstrap:mmdebstrap perl:perl zstd:zstd xz:xz-utils lz4:lz4 sqlite3:sqlite3 git-lfs:git-lfs tinyproxy:tinyproxy-bin openssl:openssl pgrep:procps shellcheck:shellcheck buildah:buildah socat:socat mkntfs:ntfs-3g mkfs.exfat:exfatprogs mount.exfat-fuse:exfat-fuse losetup:mount faketime:faketime mkfs.xfs:xfsprogs" ;;
   # Debian chooses the compression of the source that the demo builds.
   demo) needed="$needed bzip2:bzip2 xz:xz-utils" ;;
-  policies) needed="$needed /usr/bin/javac:default-jdk-headless /usr/bin/go:golang-go" ;;
+  policies) needed="$needed /usr/bin/javac:default-jdk-headless /usr/bin/go:golang-go xz:xz-utils" ;;
   bench-policy) needed="$needed mitmdump:mitmproxy busybox:busybox-static ip:iproute2 openssl:openssl" ;;
   dist) needed="$needed help2man:help2man dpkg-shlibdeps:dpkg-dev xz:xz-utils strip:binutils mmdebstrap:mmdebstrap umoci:umoci git:git" ;;
   kubernetes) needed="$needed iptables:iptables strip:binutils" ;;
@@ -25,12 +25,13 @@ case "${1:-}" in
   vfio) needed="$needed busybox:busybox-static cpio:cpio jq:jq setpriv:util-linux strip:binutils" ;;
   services) needed="$needed /usr/lib/postgresql/15/bin/postgres:postgresql-15 redis-server:redis-server" ;;
   sshd) needed="$needed sshd:openssh-server" ;;
+  node) needed="$needed xz:xz-utils" ;;
   differential) needed="$needed ccache:ccache make:make xz:xz-utils" ;;
   aws) needed="$needed /usr/bin/aws:awscli" ;;
   bundler) needed="$needed /usr/bin/ruby:ruby /usr/bin/bundle:ruby-bundler" ;;
   maven) needed="$needed /usr/bin/mvn:maven /usr/bin/javac:default-jdk-headless" ;;
   other-repositories) needed="$needed git-annex:git-annex hg:mercurial" ;;
-  console) needed="$needed chromium:chromium" ;;
+  console) needed="$needed chromium:chromium xz:xz-utils" ;;
   monitoring) needed="$needed promtool:prometheus" ;;
   podman) needed="$needed podman:podman crun:crun" ;;
   bench) needed="$needed ssh:openssh-client sshd:openssh-server rsync:rsync unison:unison ocamlopt:ocaml make:make busybox:busybox-static ip:iproute2 skopeo:skopeo umoci:umoci zstd:zstd docker-registry:docker-registry buildah:buildah etcd:etcd-server" ;;

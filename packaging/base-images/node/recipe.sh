@@ -22,14 +22,16 @@ after_packages() {
 
   # The list of checksums also tells which version is the newest.
   platform=linux-$(uname -m | sed 's/x86_64/x64/; s/aarch64/arm64/')
-  line=$(grep -Ex -m 1 "[0-9a-f]{64}  node-v[0-9.]+-${platform}[.]tar[.]gz" "$downloads/checksums") ||
+  line=$(grep -Ex -m 1 "[0-9a-f]{64}  node-v[0-9.]+-${platform}[.]tar[.]xz" "$downloads/checksums") ||
     fail "the checksums of Node.js $node_release name no archive for $platform"
   archive=${line##* }
   version=${archive#node-v} && version=${version%%-*}
   variables="NODE_VERSION=$version"
 
   /usr/lib/apt/apt-helper download-file "${node_mirror%/}/v$version/$archive" "$downloads/$archive" "SHA256:${line%% *}"
-  tar --extract --gzip --file="$downloads/$archive" --directory=/usr/local --strip-components=1 \
+  # The system has no xz, but apt can decompress it.
+  /usr/lib/apt/apt-helper cat-file "$downloads/$archive" >"$downloads/node.tar"
+  tar --extract --file="$downloads/node.tar" --directory=/usr/local --strip-components=1 \
     --no-same-owner --no-same-permissions
   ln -s node /usr/local/bin/nodejs
 
