@@ -57,7 +57,7 @@ class Programs:
 
     def javascript(self, script: str, env: dict[str, str] | None = None, **options: Any) -> Any:
         script = "import assert from 'node:assert/strict'\nimport { Sandbox } from 'e2b'\n" + script
-        return run("node", "--input-type=module", input=script, env=env or self.default, cwd=SDKS / "javascript", **options)
+        return run(harness.NODE, "--input-type=module", input=script, env=env or self.default, cwd=SDKS / "javascript", **options)
 
     def rest(self, method: str, path: str, body: Any = None, env: dict[str, str] | None = None,
              headers: dict[str, str] | None = None) -> tuple[int, Any]:

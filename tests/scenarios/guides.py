@@ -34,7 +34,13 @@ USERS = {"me": 1500, "towline": 1501, "towline-control": 1502}
 # Runs in new mount and PID namespaces, in the machine's folder. argv: the binaries, the user, and
 # directories of tools, which go under /opt.
 BOOT = """
-mount --bind etc /etc; mount --bind home /home; mount -t tmpfs -o mode=755 programs /usr/local/bin
+mount --bind etc /etc; mount --bind home /home
+mkdir -p local-bin; mount --bind /usr/local/bin local-bin; mount -t tmpfs -o mode=755 programs /usr/local/bin
+if [ -e local-bin/node ]; then
+  touch /usr/local/bin/node; mount --bind local-bin/node /usr/local/bin/node
+  cp -P local-bin/npm local-bin/npx /usr/local/bin
+fi
+umount local-bin
 for program in tow towline-control-plane towline-node-agent towline-node-helper towline-guest-agent-static; do
   touch /usr/local/bin/$program; mount --bind "$1/$program" /usr/local/bin/$program
 done

@@ -13,6 +13,10 @@ from pathlib import Path
 HERE = Path(__file__).resolve().parent
 PYTHON = "/usr/bin/python3"
 PATH = "/usr/sbin:/usr/bin:/sbin:/bin:/usr/local/bin"
+# These come from the caller's PATH, where the setup has checked the version. /usr/bin may have an older one.
+NODE = Path(shutil.which("node") or "node").resolve()
+NPM = Path(shutil.which("npm") or "npm").resolve()
+NPX = Path(shutil.which("npx") or "npx").resolve()
 LONG = os.environ.get("TOWLINE_LONG") == "1"
 TIMEOUT = 180 * int(os.environ.get("TOWLINE_TEST_PATIENCE", "1"))
 CLONE_NEWNS = 0x20000

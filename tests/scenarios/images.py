@@ -4,7 +4,6 @@ import hashlib
 import io
 import json
 import os
-import shutil
 import tarfile
 from pathlib import Path
 
@@ -68,13 +67,13 @@ def build(name, programs=(), trees=(), files=None, config=None, architecture="am
 
 def node(name, authority, with_npx=False):
     """Returns this machine's Node.js, which trusts the CA certificate in the file `authority`."""
-    program = shutil.which("node")
+    program = harness.NODE
     files = {"/ca.pem": authority.read_text()}
-    config = {"Env": [f"PATH=/bin:{Path(program).parent}", "NODE_EXTRA_CA_CERTS=/ca.pem"]}
+    config = {"Env": [f"PATH=/bin:{program.parent}", "NODE_EXTRA_CA_CERTS=/ca.pem"]}
 
     trees = []
     if with_npx:
-        npx = Path(shutil.which("npx")).resolve()
+        npx = harness.NPX
         files["/bin/npx"] = f'#!{program}\nrequire("{npx}")\n'
         trees = [npx.parents[1]]
     return build(name, [program], trees, files, config)

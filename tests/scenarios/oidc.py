@@ -2,7 +2,6 @@
 import http.cookiejar
 import json
 import os
-import shutil
 import ssl
 import subprocess
 import unittest
@@ -16,7 +15,7 @@ from harness import HERE, run, wait_for
 
 # tests/setup/console.sh installs the provider here.
 MODULES = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", "towline-console-tests/node_modules")
-NODE = shutil.which("node")
+NODE = harness.NODE
 GROUPS = '[{ group = "admins", project = "default", role = "operator" }, { group = "ml", project = "ml" }]'
 
 
@@ -24,7 +23,7 @@ class Provider:
     """A provider for the consoles at `urls`. Its accounts are olivia (admins), uma (ml) and nina."""
 
     def __init__(self, port, *urls, tls=False, claims_in_id_token=False):
-        if not NODE or not (MODULES / "oidc-provider").exists():
+        if not (MODULES / "oidc-provider").exists():
             raise unittest.SkipTest("oidc-provider is not installed: run tests/setup/console.sh")
         self.root = harness.root / f"oidc-{port}"
         self.root.mkdir()

@@ -5,7 +5,6 @@ import json
 import os
 import re
 import shlex
-import shutil
 import subprocess
 import tomllib
 import unittest
@@ -247,11 +246,11 @@ class OwnAgent(Case):
 @functools.cache
 def node_image():
     """Imports an image with Node.js and npm, which has none of this machine's settings."""
-    node, npm = shutil.which("node"), Path(shutil.which("npm")).resolve()
+    node, npm = harness.NODE, harness.NPM
     libraries = [f"/lib/x86_64-linux-gnu/lib{name}" for name in ["rt.so.1", "util.so.1", "resolv.so.2"]]
     files = {"/usr/bin/npm": f'#!/bin/sh\nexec node {npm} "$@"\n', BUNDLE: network().ca.read_bytes(), "/root/.profile": "",
              "/etc/passwd": "root:x:0:0::/root:/bin/bash\n"}
-    config = {"Env": [f"PATH=/bin:/usr/bin:{Path(node).parent}", f"NODE_EXTRA_CA_CERTS={BUNDLE}"]}
+    config = {"Env": [f"PATH=/bin:/usr/bin:{node.parent}", f"NODE_EXTRA_CA_CERTS={BUNDLE}"]}
     programs = [node, "/usr/bin/env", "/bin/bash", *libraries]
     machine().tow("image", "import", images.build("agent-node", programs, [npm.parents[1]], files, config), "node:1")
 

@@ -4,7 +4,6 @@ import shutil
 import tomllib
 import unittest
 from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
 
 import harness
 import images
@@ -32,11 +31,11 @@ def agent_image():
     wait_for("the mock", lambda: network().events("models-ready"))
     (network().folder / "command").write_text(COMMITS)
 
-    node, npm = shutil.which("node"), Path(shutil.which("npm")).resolve()
+    node, npm = harness.NODE, harness.NPM
     libraries = [f"/lib/x86_64-linux-gnu/lib{name}" for name in ["rt.so.1", "util.so.1", "resolv.so.2"]]
     files = {"/usr/bin/npm": f'#!/bin/sh\nexec node {npm} "$@"\n', BUNDLE: network().ca.read_bytes(),
              "/root/.profile": "", "/etc/passwd": "root:x:0:0::/root:/bin/bash\n"}
-    config = {"Env": [f"PATH=/bin:/usr/bin:{Path(node).parent}", f"NODE_EXTRA_CA_CERTS={BUNDLE}"]}
+    config = {"Env": [f"PATH=/bin:/usr/bin:{node.parent}", f"NODE_EXTRA_CA_CERTS={BUNDLE}"]}
     programs = [node, "/usr/bin/git", "/usr/bin/env", "/bin/bash", *libraries]
     return images.build("agent-git", programs, [npm.parents[1]], files, config)
 

@@ -9,6 +9,7 @@ import tarfile
 import unittest
 import zipfile
 
+import harness
 from clusters import embedded
 from harness import HERE, PYTHON, long_only, run, wait_for
 from network import ECHO, INSIDE, network, unique
@@ -130,7 +131,7 @@ class Clients(unittest.TestCase):
 
     @needs("node")
     def test_an_http2_server(self):
-        network().serve("h2", "node", HERE / "h2.js", INSIDE)
+        network().serve("h2", harness.NODE, HERE / "h2.js", INSIDE)
         wait_for("the server", lambda: network().events("h2"))
         for version in ["--http1.1", "--http2"]:
             answer = self.box.curl(f"{version} {BEARER} https://h2.forge.example:8443/")

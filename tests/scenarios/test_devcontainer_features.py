@@ -149,7 +149,7 @@ class Reference(Case):
                     "Config": {"User": "", "Env": [], "Labels": {"devcontainer.metadata": json.dumps(label)}}}]
         docker = Project({"docker": '#!/bin/sh\n[ "$1" != inspect ] || cat "$0.json"\n', "docker.json": json.dumps(details)}).path
         (docker / "docker").chmod(0o755)
-        done = run("node", CLI / "node_modules/.bin/devcontainer", "read-configuration", "--workspace-folder",
+        done = run(harness.NODE, CLI / "node_modules/.bin/devcontainer", "read-configuration", "--workspace-folder",
                    project.path, "--include-merged-configuration", "--docker-path", docker / "docker", env=embedded().env)
         return json.loads(done.out)["mergedConfiguration"]
 

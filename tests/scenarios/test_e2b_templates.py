@@ -39,7 +39,7 @@ run = sandbox.run_code
 
 def node(script, env):
     script = "import assert from 'node:assert/strict'\n" + script
-    return run("node", "--input-type=module", input=script, env=env, cwd=PACKAGES)
+    return run(harness.NODE, "--input-type=module", input=script, env=env, cwd=PACKAGES)
 
 
 @long_only

@@ -7,10 +7,10 @@ import io
 import json
 import os
 import re
-import shutil
 import tarfile
 from pathlib import Path
 
+import harness
 import images
 import test_gateway
 import test_mcp_clients
@@ -69,12 +69,12 @@ def timeless(response):
 class ReferenceServers(test_gateway.Case):
     @classmethod
     def setUpClass(cls):
-        node = shutil.which("node")
+        node = harness.NODE
         extensions = [*LIBRARY.glob("lib-dynload/*.so"), *SERVERS.glob("python/pydantic_core/*.so")]
         built = {
             "reference-python:1": images.build("python", [PYTHON, "/usr/bin/git", *extensions],
                                                [LIBRARY, SERVERS / "python"]),
-            "reference-node:1": images.build("node", [node], [SERVERS / "node_modules"], config={"Entrypoint": [node]}),
+            "reference-node:1": images.build("node", [node], [SERVERS / "node_modules"], config={"Entrypoint": [str(node)]}),
             "postgres:17": images.postgres(),
         }
         for name, layout in built.items():
@@ -140,7 +140,7 @@ class ReferenceServers(test_gateway.Case):
             call("filesystem", "write_file", path="/repository/note", content="again")
 
     def test_the_gateway_answers_as_a_direct_connection_does(self):
-        direct, gateway = Stdio([shutil.which("node"), EVERYTHING], user().env), test_gateway.Case.gateway(self)
+        direct, gateway = Stdio([harness.NODE, EVERYTHING], user().env), test_gateway.Case.gateway(self)
         self.addCleanup(direct.close)
 
         def same(method, params=None, **renamed):
@@ -245,7 +245,7 @@ class WithoutAnImage(test_gateway.Case):
         self.assertEqual(self.text(gateway, "packaged", "run", f"env | grep -c {network().token}"), "0")
 
     def test_a_remote_server_gets_its_token_from_the_node(self):
-        node = shutil.which("node")
+        node = harness.NODE
         network().serve("everything", "env", "PORT=3001", node, EVERYTHING, "streamableHttp")
         network().serve("front", node, HERE / "mcp_front.cjs", INSIDE, "8443", "3001")
         wait_for("the remote server", lambda: run(*network().far, "ss", "-Hltn", "( sport = 3001 or sport = 8443 )").out.count("LISTEN") == 2)
@@ -270,7 +270,7 @@ class WithoutAnImage(test_gateway.Case):
         user().tow("mcp", "catalog", "rm", "anonymous")
 
     def test_a_remote_server_speaks_sse(self):
-        node = shutil.which("node")
+        node = harness.NODE
         network().serve("everything-sse", "env", "PORT=3002", node, EVERYTHING, "sse")
         network().serve("front-sse", node, HERE / "mcp_front.cjs", INSIDE, "8444", "3002")
         wait_for("the remote server", lambda: run(*network().far, "ss", "-Hltn", "( sport = 3002 or sport = 8444 )").out.count("LISTEN") == 2)

@@ -4,7 +4,6 @@
 """
 import json
 import os
-import shutil
 from pathlib import Path
 
 import harness
@@ -15,7 +14,7 @@ from mcp_client import Lines
 from test_mcp import command, names
 
 TOOLS = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", "towline-mcp-clients")
-NODE = shutil.which("node")
+NODE = harness.NODE
 # The other scenarios need the suite's own example tools, prompts and resources, or capabilities that
 # the server does not declare.
 SCENARIOS = ["server-initialize", "ping", "tools-list", "resources-list", "server-sse-multiple-streams",

@@ -225,7 +225,7 @@ class Logins(Case):
 
     def test_the_official_sdks_server_accepts_each_step(self):
         origin = "https://sdk.forge.example:8445"
-        network().serve("sdk", shutil.which("node"), HERE / "oauth_sdk.cjs", test_gateway_servers.SERVERS / "node_modules", INSIDE, origin)
+        network().serve("sdk", harness.NODE, HERE / "oauth_sdk.cjs", test_gateway_servers.SERVERS / "node_modules", INSIDE, origin)
         wait_for("the SDK's server", (network().folder / "sdk-ready").exists)
         self.add("sdk", f"{origin}/mcp")
         self.addCleanup(user().tow, "mcp", "catalog", "rm", "sdk")

@@ -58,8 +58,8 @@ def python_image(name, files=None, with_uv=True):
 
 
 def node_image(name):
-    node = Path(run("sh", "-c", "command -v node").out).resolve()
-    npm = Path(run("sh", "-c", "command -v npm").out).resolve()
+    node = harness.NODE
+    npm = harness.NPM
     trees = [npm.parents[1], installed("pnpm")]
     files = {"/usr/bin/npm": f'#!/bin/sh\nexec {node} {npm} "$@"\n', "/usr/bin/env": Path("/bin/busybox").read_bytes()}
     return images.build(name, [node], trees, files, {"Env": [f"PATH={installed('pnpm')}/bin:{node.parent}:/bin:/usr/bin"]})

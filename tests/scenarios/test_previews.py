@@ -6,7 +6,6 @@ import http.client
 import json
 import os
 import resource
-import shutil
 import socket
 import ssl
 import unittest
@@ -366,7 +365,7 @@ class Browser(Case, BrowserTest):
 
     def test_a_vite_app_reloads_falls_asleep_and_wakes_with_its_state(self):
         playwright()
-        user, node = members().user(unique()), shutil.which("node")
+        user, node = members().user(unique()), harness.NODE
         addons = VITE.glob("node_modules/**/*-gnu/*.node")
         trees = [VITE / "node_modules"]
         user.tow("image", "import", images.build("vite", [node, *addons], trees, APP), "vite:1")
