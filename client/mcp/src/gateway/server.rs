@@ -9,6 +9,7 @@ mod features;
 mod folders;
 mod meter;
 mod remote;
+mod requests;
 mod sandbox;
 mod sse;
 mod tls;

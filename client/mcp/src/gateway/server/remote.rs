@@ -26,6 +26,7 @@ use url::{Position, Url};
 
 use super::bearer::{Bearer, Credentials, sign_in_failure};
 use super::meter::{Meter, OUTPUT_MAX};
+use super::requests::Requests;
 use super::sse::SseTransport;
 use super::tls::Tls;
 use super::{Ended, PIPE_SIZE, STDERR_MAX, Server, sandbox};
@@ -166,6 +167,7 @@ impl Server {
         stderr: &Capture,
     ) -> towline_sdk::Result<()> {
         let (requests, answers) = tokio::io::split(connection);
+        let requests = Requests(requests);
         let answers = Meter::new(answers, &self.printed);
 
         // A connection that fails is reported by the client, whose request then has no answer.
