@@ -222,6 +222,12 @@ impl World {
             if sandbox.relocation().is_some() || sandbox.transit().is_some() {
                 return Some(format!("{id} has not ended its move"));
             }
+
+            let node = self.node_with_id(&sandbox.node_id);
+            let assignment = node.and_then(|node| self.nodes[node].assignment(id));
+            if assignment.is_some_and(|assignment| assignment.epoch != sandbox.epoch) {
+                return Some(format!("the node of {id} has not learned of its placement"));
+            }
         }
 
         for checkpoint in state.checkpoints.after(None) {
