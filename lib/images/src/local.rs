@@ -33,11 +33,11 @@ mod walk;
 pub use cache::{BlockCache, ProjectCache};
 #[doc(hidden)] // internal
 pub use hot::HotSet;
-pub use manifest::Manifest;
+pub use manifest::{BLOCK, Manifest};
 pub use prefetch::Prefetcher;
 #[doc(hidden)] // internal
 pub use related::RelatedFiles;
-pub use remote::{BLOCK, unpack};
+pub use remote::unpack;
 pub use server::{READ_MAX, ReadRange, Server};
 pub use walk::{Summary, WalkError};
 

@@ -15,7 +15,7 @@ pub mod manifest;
 #[path = "local/rules.rs"]
 pub mod rules;
 
-pub use manifest::Manifest;
+pub use manifest::{BLOCK, Manifest};
 
 /// This system cannot be an image.
 #[derive(Debug, thiserror::Error)]

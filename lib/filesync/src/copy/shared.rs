@@ -8,7 +8,7 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::thread::{self, ScopedJoinHandle};
 
 use rustix::fs::{self as sys, AtFlags, Mode, OFlags, Stat};
-use towline_system::files::{modified_ns, permissions};
+use towline_system::files::{modified_ns, permissions, to_mode};
 
 use super::walk::{Item, Walk};
 use super::{CopyError, Destination, Source, at, rules_at};
@@ -202,8 +202,7 @@ pub fn make_readable(place: Destination) -> Result<(), CopyError> {
         }
 
         let parent = source.root.parent(path).map_err(at(path.as_bytes()))?;
-        let mode = Mode::from_bits_truncate(wanted as _);
-        let changed = sys::chmodat(parent, path.name(), mode, AtFlags::empty());
+        let changed = sys::chmodat(parent, path.name(), to_mode(wanted), AtFlags::empty());
         changed.map_err(|error| at(path.as_bytes())(error.into()))
     })?;
     Ok(())

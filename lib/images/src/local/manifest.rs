@@ -8,6 +8,9 @@
 
 use crate::Digest;
 
+/// Size of the blocks in which files are sent. The last block of a file is shorter, and may be empty.
+pub const BLOCK: usize = 512 << 10;
+
 const MAGIC: &[u8; 8] = b"TOWLOCL1";
 const HEADER: usize = 8 + 4 * 4;
 const RECORD: usize = 68;

@@ -9,11 +9,9 @@ use towline_proto::v1::{LocalContent, LocalContentWanted};
 
 use super::files::ReadError;
 use super::fuse::Reply;
+use super::manifest::BLOCK;
 use super::server::{CHANGED_NOTICE, ReadRange, Server};
 use crate::Digest;
-
-/// Size of a block. The last block of a file is shorter, and may be empty.
-pub const BLOCK: usize = 512 << 10;
 
 /// Maximum length of a client's error message that is shown to the user.
 const PROBLEM_MAX: usize = 300;
