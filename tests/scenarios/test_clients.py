@@ -39,7 +39,7 @@ def publish(name, content):
 
 
 def needs(program):
-    return unittest.skipUnless(shutil.which(program, path="/usr/bin"), "the suite policies installs it")
+    return unittest.skipUnless(shutil.which(program, path=harness.PATH), "the suite policies installs it")
 
 
 class Clients(unittest.TestCase):
