@@ -22,7 +22,7 @@ echo "installing${as_root:+ with sudo}: Node.js $version, into /usr/local" >&2
 name=node-v$version-linux-x64
 archive=$(mktemp)
 trap 'rm -f "$archive"' EXIT
-curl --fail --silent --show-error --location --output "$archive" \
+curl --fail --silent --show-error --location --max-time 900 --output "$archive" \
   "${NODE_MIRROR:-https://nodejs.org/dist}/v$version/$name.tar.xz"
 echo "$checksum  $archive" | sha256sum --check --quiet
 $as_root tar --extract --xz --file="$archive" --directory=/usr/local --strip-components=1 \
