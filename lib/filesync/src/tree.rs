@@ -30,6 +30,7 @@ mod scan;
 mod snapshot;
 mod spelling;
 mod staged_file;
+mod stages;
 mod subtree;
 #[cfg(test)]
 mod tests;

@@ -9,26 +9,22 @@ use std::os::fd::{AsFd as _, BorrowedFd, OwnedFd};
 
 use rustix::fs::{self as sys, AtFlags, Gid, Mode, OFlags, RenameFlags, Timespec, Timestamps, Uid};
 use rustix::io::Errno;
+use towline_system::Calls;
 use towline_system::files::{
     Purpose, copy_attributes, flush_drive, is_unsupported, permissions, to_mode,
 };
-use towline_system::{Calls, random};
 
-use super::directories::{empty, hide, open_own_directory, remove_tree};
+use super::directories::{empty, hide, remove_tree};
 use super::displaced::Displaced;
 use super::finder_files::remove_directory;
 use super::git_lock::GitLock;
 use super::graft::crosses_mounts;
 use super::read::open_file;
 use super::spelling::Presence;
+use super::stages::{LockedStage, STAGES, create_stage, preserve_stage, preserved_name};
 use super::{Root, StagedFile, content_of, is_absence, stat_at};
 use crate::entry::{Entry, Kind};
 use crate::path::TreePath;
-
-/// The parent of all staging directories, in or next to the folder's root.
-const STAGE: &[u8] = b".tow-stage";
-
-const PRESERVED_PREFIX: &[u8] = b"kept-";
 
 /// The result of a change.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -48,7 +44,7 @@ pub type Owner = Option<(Uid, Gid)>;
 #[derive(Debug)]
 pub struct Stage {
     pub(super) root: Root,
-    /// The directory that contains [`STAGE`]: the folder, its parent or a graft.
+    /// The directory that contains [`STAGES`]: the folder, its parent or a graft.
     home: OwnedFd,
     pub(super) fd: OwnedFd,
     pub(super) name: Vec<u8>,
@@ -86,21 +82,13 @@ impl Stage {
         durable: bool,
     ) -> io::Result<Self> {
         let root = root.try_clone()?;
-        let stages = open_own_directory(home.as_fd(), STAGE)?;
-        let name = hex::encode(random::<8>()?).into_bytes();
-        let fd = open_own_directory(stages.as_fd(), &name)?;
+        let LockedStage { fd, name } = create_stage(root.calls, &home)?;
 
-        // The lock tells other sessions that this stage is in use.
-        match sys::flock(&fd, sys::FlockOperation::NonBlockingLockExclusive) {
-            // Without locks, no other session can lock the stage and take it for stale either.
-            Err(error) if is_unsupported(error) => {}
-            other => other?,
-        }
         // Deletions must still work on a full disk.
         hide(&fd).ok();
 
         let displaced = Displaced::default();
-        let stage = Self {
+        Ok(Self {
             root,
             home,
             fd,
@@ -110,9 +98,7 @@ impl Stage {
             name_count: 0,
             displaced,
             has_stray_file: false,
-        };
-        stage.remove_stale_stages(&stages);
-        Ok(stage)
+        })
     }
 
     /// Creates a file of this size. Unwritten ranges are holes.
@@ -287,7 +273,8 @@ impl Stage {
     pub fn close(mut self) -> io::Result<()> {
         let rescued = self.rescue();
         if self.has_stray_file {
-            let place = format!(".tow-stage/{}", String::from_utf8_lossy(&self.preserved_name()));
+            let name = preserved_name(&self.name);
+            let place = format!(".tow-stage/{}", String::from_utf8_lossy(&name));
             return Err(io::Error::other(format!(
                 "a file that changed while it was replaced could not be restored; it is in `{place}`"
             )));
@@ -299,25 +286,11 @@ impl Stage {
         }
     }
 
-    /// Returns the name for a stage that contains a user's file, which other sessions do not clean up.
-    fn preserved_name(&self) -> Vec<u8> {
-        [PRESERVED_PREFIX, &self.name[..]].concat()
-    }
-
     fn clear(&self) -> io::Result<()> {
-        let stage = self.root.calls.open_directory(&self.home, STAGE, Purpose::Search)?;
+        let stage = self.root.calls.open_directory(&self.home, STAGES, Purpose::Search)?;
         empty(self.root.calls, &self.fd);
         let _ = sys::unlinkat(&stage, &self.name, AtFlags::REMOVEDIR);
-        let _ = sys::unlinkat(&self.home, STAGE, AtFlags::REMOVEDIR);
-        Ok(())
-    }
-
-    /// Moves the stage, with the file that could not be restored, into the folder.
-    fn leave_stray(&self) -> io::Result<()> {
-        let from = open_own_directory(self.home.as_fd(), STAGE)?;
-        let to = open_own_directory(self.root.fd.as_fd(), STAGE)?;
-        sys::renameat(&from, &self.name, &to, self.preserved_name())?;
-        let _ = sys::unlinkat(&self.home, STAGE, AtFlags::REMOVEDIR);
+        let _ = sys::unlinkat(&self.home, STAGES, AtFlags::REMOVEDIR);
         Ok(())
     }
 
@@ -706,34 +679,17 @@ impl Stage {
         self.name_count += 1;
         format!("{}", self.name_count).into_bytes()
     }
-
-    /// Removes the staging directories of dead sessions, which are no longer locked.
-    fn remove_stale_stages(&self, stages: &OwnedFd) {
-        let Ok(listing) = sys::Dir::read_from(stages) else { return };
-        for item in listing.flatten() {
-            let name = item.file_name().to_bytes();
-            if name == b"."
-                || name == b".."
-                || name == self.name
-                || name.starts_with(PRESERVED_PREFIX)
-            {
-                continue;
-            }
-            let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-            let Ok(fd) = sys::openat(stages, name, flags, Mode::empty()) else { continue };
-            if sys::flock(&fd, sys::FlockOperation::NonBlockingLockExclusive).is_ok() {
-                empty(self.root.calls, &fd);
-                let _ = sys::unlinkat(stages, name, AtFlags::REMOVEDIR);
-            }
-        }
-    }
 }
 
 impl Drop for Stage {
     /// Cleans up after an interrupted session too, except for files that could not be restored.
     fn drop(&mut self) {
         self.rescue();
-        let _ = if self.has_stray_file { self.leave_stray() } else { self.clear() };
+        if self.has_stray_file {
+            let _ = preserve_stage(&self.home, &self.name, &self.root.fd);
+        } else {
+            let _ = self.clear();
+        }
     }
 }
 

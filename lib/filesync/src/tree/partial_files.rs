@@ -14,12 +14,10 @@ use rustix::fs::{self as sys, AtFlags, Gid, Mode, OFlags, Uid};
 
 use super::directories::{hide, open_own_directory};
 use super::read::{fill, open_file};
+use super::stages::STAGES;
 use super::{Basis, Root, Stage, StagedFile};
 use crate::content::BLOCK;
 use crate::path::TreePath;
-
-/// The directory that contains the stages of a destination.
-const STAGES: &[u8] = b".tow-stage";
 
 /// The age at which a partial file is removed by any copy to its destination.
 const PARTIAL_COPY_TIMEOUT: Duration = Duration::from_secs(7 * 24 * 60 * 60);
