@@ -145,7 +145,6 @@ impl Engine {
             held: self.ledger.held_deletions(),
             moved: &observation.moved.old_paths,
             dependencies: &self.folder.git.dependencies.uploaded,
-            has_grafts: self.folder.git.grafts.is_active(),
         }
     }
 

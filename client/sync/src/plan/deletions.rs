@@ -24,8 +24,6 @@ pub(crate) struct DeletionGuard<'a> {
     /// The files that the sandbox has moved to another path.
     pub(crate) moved: &'a BTreeSet<TreePath>,
     pub(crate) dependencies: &'a Dependencies,
-    /// The tree's `.git` has files from outside the folder.
-    pub(crate) has_grafts: bool,
 }
 
 impl DeletionGuard<'_> {
@@ -42,9 +40,7 @@ impl DeletionGuard<'_> {
 
     /// Counts the protected files that the folder still has from before the command.
     pub(crate) fn files(&self) -> usize {
-        if self.has_grafts
-            && let Some(working_files) = self.working_files_if_most_are_deleted()
-        {
+        if let Some(working_files) = self.working_files_if_most_are_deleted() {
             return working_files;
         }
 
@@ -52,15 +48,16 @@ impl DeletionGuard<'_> {
         protected.saturating_sub(self.counts.files_added)
     }
 
-    /// Like [`Self::files`], but without those in `.git`, if the sandbox has deleted more than half.
+    /// Like [`Self::files`], but without those in any `.git`, if the sandbox has deleted more than half.
     ///
-    /// A subdirectory can be much smaller than its repository. Among all of those files, the loss of the
-    /// whole subdirectory would not look like a mass deletion.
+    /// A repository can have many more files than its checkout, for example before its first `git gc`.
+    /// Among all of those, the loss of every working file would not look like a mass deletion.
     fn working_files_if_most_are_deleted(&self) -> Option<usize> {
         let mut files = 0_usize;
         let mut deleted = self.counts.files_removed;
         for path in self.listings.bases.keys() {
-            if !path.as_bytes().starts_with(b".git/") && self.protects(path) {
+            let is_working_file = path.components().all(|name| name != b".git");
+            if is_working_file && self.protects(path) {
                 files += 1;
                 deleted += usize::from(!self.listings.guest.contains_key(path));
             }

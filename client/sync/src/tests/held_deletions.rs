@@ -6,6 +6,7 @@ use std::path::Path;
 
 use towline_filesync::TreePath;
 
+use super::git::git;
 use super::support::{
     Pair, Random, barrier, barrier_request, eventually, request, seeds, tree, write,
 };
@@ -132,6 +133,38 @@ async fn only_the_users_files_from_before_the_command_decide_whether_a_deletion_
         assert!(!pair.laptop().join("old.py").exists(), "seed {seed}");
         assert_eq!(pair.laptop().join("deleted").exists(), is_held, "seed {seed}");
         live.end().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_files_of_a_repository_do_not_hide_a_mass_deletion() {
+    for (repository, is_packed) in [(".", false), (".", true), ("inner", false)] {
+        for deleted in [50, 70] {
+            let pair = Pair::quick();
+            let checkout = pair.laptop().join(repository);
+            fs::create_dir_all(&checkout).unwrap();
+            git(&checkout, &["init", "--quiet"]);
+
+            // The first commit leaves more objects than the folder has other files.
+            for number in 0..150 {
+                write(&checkout.join(format!("old/{number}")), &number.to_string());
+            }
+            git(&checkout, &["add", "."]);
+            git(&checkout, &["commit", "--quiet", "-m", "add"]);
+            git(&checkout, &["rm", "--quiet", "-r", "old"]);
+            git(&checkout, &["commit", "--quiet", "-m", "remove"]);
+            if is_packed {
+                git(&checkout, &["gc", "--quiet"]);
+            }
+            fill(&pair.laptop().join("deleted"), deleted);
+            fill(&pair.laptop().join("kept"), 120 - deleted);
+            pair.push().await;
+
+            fs::remove_dir_all(pair.guest().join("deleted")).unwrap();
+            let report = pair.pull().await;
+            let is_held = pair.laptop().join("deleted").exists();
+            assert_eq!(is_held, deleted > 60, "in {repository}, packed: {is_packed}: {report:?}");
+        }
     }
 }
 
