@@ -85,8 +85,19 @@ pub fn timeout(seconds: u64) -> String {
 pub fn until(unix_ms: u64) -> String {
     let now = Duration::from_millis(now_ms());
     match Duration::from_millis(unix_ms).checked_sub(now) {
-        Some(remaining) => format!("in {}", duration(remaining)),
+        Some(remaining) => format!("in {}", remaining_time(remaining)),
         None => "now".into(),
+    }
+}
+
+/// Formats a [`duration`], with the minutes after the hours. A lifetime of two hours that has just
+/// begun would otherwise appear to end in one hour.
+fn remaining_time(remaining: Duration) -> String {
+    let minutes = remaining.as_secs() / 60;
+    if (60..24 * 60).contains(&minutes) && !minutes.is_multiple_of(60) {
+        format!("{} {} min", duration(remaining), minutes % 60)
+    } else {
+        duration(remaining)
     }
 }
 
@@ -118,6 +129,14 @@ mod tests {
         }
         assert_eq!(duration(Duration::from_secs(59)), "59 s");
         assert_eq!(duration(Duration::from_secs(7_200)), "2 h");
+    }
+
+    #[test]
+    fn remaining_hours_have_their_minutes() {
+        let cases = [(3_599, "59 min"), (3_600, "1 h"), (7_199, "1 h 59 min"), (90_060, "1 d")];
+        for (seconds, text) in cases {
+            assert_eq!(remaining_time(Duration::from_secs(seconds)), text);
+        }
     }
 
     #[test]

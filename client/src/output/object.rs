@@ -85,12 +85,10 @@ fn quantity(field: &str, number: u64) -> Option<(&str, String)> {
     let (name, unit) = field.rsplit_once('_')?;
     let text = match unit {
         "ms" if number == 0 => String::new(),
-        "ms" => match human::until(number) {
-            until if until == "now" => {
-                format!("{} ({} ago)", time::local(number), human::age(number))
-            }
-            until => format!("{} ({until})", time::local(number)),
-        },
+        "ms" if number < human::now_ms() => {
+            format!("{} ({} ago)", time::local(number), human::age(number))
+        }
+        "ms" => format!("{} ({})", time::local(number), human::until(number)),
         "s" => human::timeout(number),
         "us" => format!("{:.2?}", Duration::from_micros(number)),
         "micros" => towline_proto::usage::format_cost(number),
