@@ -382,9 +382,9 @@ impl Config {
         let metrics = file.metrics_listen.as_deref().map(|text| address("metrics_listen", text));
         // An embedded node has no network link on which to save bandwidth.
         let chunk_store_mib = if file.embedded { 0 } else { CHUNK_STORE_MIB };
-        let has_helper = file.helper.is_some() || helper_of_environment().is_some();
+        let helper = file.helper.or_else(helper_of_environment);
         let dir = path.with_file_name("");
-        let gpus = file.gpus.map(|gpus| gpus.read(&dir, has_helper, file.isolation_process));
+        let gpus = file.gpus.map(|gpus| gpus.read(&dir, helper.is_some(), file.isolation_process));
 
         let data_dir = file.data_dir.ok_or("`data_dir` is missing")?;
         let cache_dir = file.cache_dir.or_else(default_cache).ok_or("`cache_dir` is missing")?;
@@ -454,9 +454,9 @@ impl Config {
                     return Err(format!("`landlock` is `{other}`; expected auto or required"));
                 }
             },
-            lease: lease(file.lease_s, file.helper.as_deref())?,
+            lease: lease(file.lease_s, helper.as_deref())?,
             guest_ping: guest_ping(file.guest_ping_s)?,
-            helper: file.helper.or_else(helper_of_environment),
+            helper,
             disk_limits: DiskLimits {
                 mib_s: at_least("disk_mib_s", file.disk_mib_s, DISK_MIB_S_MIN)?,
                 iops: at_least("disk_iops", file.disk_iops, DISK_IOPS_MIN)?,
