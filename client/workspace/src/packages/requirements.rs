@@ -79,7 +79,7 @@ fn join_lines(text: &str) -> String {
 
 /// Returns the requirement or the option on a line, without its comment.
 fn entry_of(line: &str, format: Format) -> Option<&str> {
-    let line = line.split(" #").next()?.trim();
+    let line = line.split(" #").next()?.split("\t#").next()?.trim();
     match format {
         Format::Pip if line.starts_with('#') => None,
         Format::Pip => Some(line),
@@ -132,7 +132,8 @@ mod tests {
         "a-1.0-py3-none-any.whl",
         "./a.whl \\\r\n    --hash=sha256:00",
     ];
-    const REMOTE: [&str; 7] = [
+    const REMOTE: [&str; 8] = [
+        "numpy\t# see docs/cpu.md",
         "torch==2.5.1  # see docs/gpu.md",
         "a[b]>=1 ; sys_platform == 'linux'",
         "--extra-index-url https://wheels.example/cpu",
@@ -167,6 +168,7 @@ mod tests {
     fn includes_have_each_spelling() {
         let text = "-r a.txt # why\n-cb.txt\n--requirement=\"c d.txt\"\n# -r e.txt\n-r https://x.example/f";
         assert_eq!(includes(text, Format::Pip), ["a.txt", "b.txt", "c d.txt"]);
+        assert_eq!(includes("-r a.txt\t# why", Format::Pip), ["a.txt"]);
         assert_eq!(includes("- pip:\n  - -r file:a.txt\n- r-base", Format::Conda), ["a.txt"]);
     }
 }
