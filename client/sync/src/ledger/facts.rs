@@ -60,7 +60,7 @@ pub(super) struct Facts {
 pub(crate) struct Deletions {
     /// The number of protected files that the sandbox has deleted.
     pub(crate) files_removed: usize,
-    /// The number of files that the user has added.
+    /// The number of files that the user has added, outside any `.git`.
     pub(crate) files_added: usize,
     /// The files that are gone from the sandbox's commits, so that git explains their deletion.
     pub(crate) kept_by_git: BTreeSet<TreePath>,

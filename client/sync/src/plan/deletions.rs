@@ -14,6 +14,11 @@ use crate::ledger::{Deletions, Origin};
 /// is more. Further deletions wait for the command's end, when a mass deletion can be detected.
 const REMOVED_MAX: usize = 100;
 
+/// Returns whether a path is outside every `.git`.
+pub(crate) fn is_working_file(path: &TreePath) -> bool {
+    path.components().all(|name| name != b".git")
+}
+
 /// The inputs of the deletion guard.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct DeletionGuard<'a> {
@@ -56,8 +61,7 @@ impl DeletionGuard<'_> {
         let mut files = 0_usize;
         let mut deleted = self.counts.files_removed;
         for path in self.listings.bases.keys() {
-            let is_working_file = path.components().all(|name| name != b".git");
-            if is_working_file && self.protects(path) {
+            if is_working_file(path) && self.protects(path) {
                 files += 1;
                 deleted += usize::from(!self.listings.guest.contains_key(path));
             }

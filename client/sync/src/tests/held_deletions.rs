@@ -169,6 +169,43 @@ async fn the_files_of_a_repository_do_not_hide_a_mass_deletion() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_local_commit_during_the_command_does_not_decide_whether_a_deletion_is_held() {
+    for (is_packed, deleted) in [(false, 55), (false, 70), (true, 55), (true, 70)] {
+        let pair = Pair::quick();
+        let folder = pair.laptop();
+        git(folder, &["init", "--quiet"]);
+        git(folder, &["config", "maintenance.auto", "false"]);
+        git(folder, &["commit", "--quiet", "--allow-empty", "-m", "first"]);
+        if is_packed {
+            git(folder, &["gc", "--quiet"]);
+        }
+        fill(&folder.join("deleted"), deleted);
+        fill(&folder.join("kept"), 120 - deleted);
+        let live = pair.start_session(pair.opener());
+        barrier(&live.handle(), Direction::Up).await;
+
+        // The commit uploads an object beside each new file.
+        for number in 0..80 {
+            write(&folder.join(format!("added/{number}")), &number.to_string());
+        }
+        git(folder, &["add", "added"]);
+        git(folder, &["commit", "--quiet", "-m", "add"]);
+        for directory in ["added", ".git/objects"] {
+            for path in tree(&folder.join(directory)).into_keys() {
+                let copy = pair.guest().join(directory).join(path);
+                eventually("the commit syncs", || copy.exists()).await;
+            }
+        }
+
+        fs::remove_dir_all(pair.guest().join("deleted")).unwrap();
+        let report = barrier(&live.handle(), Direction::Down).await;
+        let is_held = folder.join("deleted").exists();
+        assert_eq!(is_held, deleted > 60, "{deleted} files, packed: {is_packed}: {report:?}");
+        live.end().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn moved_files_are_not_held_and_remain_the_users() {
     let pair = synced_pair().await;
     fs::rename(pair.guest().join("large"), pair.guest().join("moved")).unwrap();

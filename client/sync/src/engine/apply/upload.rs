@@ -23,6 +23,7 @@ use crate::error::protocol_error;
 use crate::error::{SyncError, printable};
 use crate::folder::content_id;
 use crate::ledger::Gap;
+use crate::plan::deletions::is_working_file;
 use crate::transfer::dedup::{Files, FrameSink};
 use crate::transfer::digests::DigestCache;
 use crate::transfer::link::{Receiver, Sender};
@@ -404,9 +405,13 @@ impl Engine {
         }
     }
 
-    /// Returns whether an upload adds a file to those that the deletion guard protects.
+    /// Returns whether an upload adds a working file to those that the deletion guard protects.
+    ///
+    /// The guard subtracts these from its count of working files. If the objects of a local commit were
+    /// among them, the folder would seem too small to be guarded.
     fn is_new_work(&self, path: &TreePath, laptop: &Entry) -> bool {
         laptop.kind != Kind::Directory
+            && is_working_file(path)
             && !self.ledger.bases().contains_key(path)
             && !self.folder.git.dependencies.uploaded.contains(path)
     }
