@@ -124,6 +124,9 @@ pub(super) fn arguments(
     args.pair("-kernel", utf8(&qemu.kernel.vmlinux)?);
 
     let mut line = kernel_command_line(qemu.tsc_khz, spec, accel);
+    if let Some(cpus) = qemu.online_cpus_max {
+        line += &format!(" maxcpus={cpus}");
+    }
     match start {
         StartMode::WithGpus(gpus) => {
             // The other firmware, qboot, reads the kernel's header from memory that older QEMU
