@@ -193,6 +193,8 @@ pub struct Config {
     pub landlock_required: bool,
     /// Socket of the helper, which starts VMMs. Without a helper they run as this user.
     pub helper: Option<PathBuf>,
+    /// Whether the helper starts VMMs, and not only `process` sandboxes.
+    pub helper_starts_vmms: bool,
     /// Time without a node agent after which the helper kills all VMs. Off by default.
     pub lease: Option<Duration>,
     /// Interval between health checks of each guest; `None` selects the default.
@@ -366,6 +368,7 @@ impl Config {
     fn validate(file: File, path: &Path, edited: SettingsFile) -> Result<Self, String> {
         let ready_guests = ready_guests(&file)?;
         let keeps_default_pool = keeps_default_pool(&file);
+        let helper_starts_vmms = helper_starts_vmms(&file, helper_of_environment().as_deref());
         let relay = RelayChoice::read(file.relay.as_ref(), file.link_advertise.as_deref());
 
         let name = file.name.ok_or("`name` is missing")?;
@@ -457,6 +460,7 @@ impl Config {
             lease: lease(file.lease_s, helper.as_deref())?,
             guest_ping: guest_ping(file.guest_ping_s)?,
             helper,
+            helper_starts_vmms,
             disk_limits: DiskLimits {
                 mib_s: at_least("disk_mib_s", file.disk_mib_s, DISK_MIB_S_MIN)?,
                 iops: at_least("disk_iops", file.disk_iops, DISK_IOPS_MIN)?,
@@ -505,6 +509,19 @@ fn ready_guests(file: &File) -> Result<usize, ValueError> {
         given @ 1..=READY_GUESTS_MAX => Ok(given),
         given => Err(ValueError::TooManyReadyGuests(given)),
     }
+}
+
+/// Returns whether the node has a helper that starts its VMMs.
+///
+/// If `tow up` finds the user's own helper, it names that in the embedded node's file. Such a helper only
+/// starts `process` sandboxes. One that the environment names starts VMMs too, as on any other node.
+fn helper_starts_vmms(file: &File, helper_of_environment: Option<&Path>) -> bool {
+    if file.helper.is_none() {
+        return helper_of_environment.is_some();
+    }
+
+    let is_users_own = file.embedded && file.isolation_process;
+    !is_users_own
 }
 
 /// Returns the helper socket from the environment, for clusters that `tow up` configures.
@@ -614,6 +631,25 @@ mod tests {
         {
             assert!(!keeps(&format!("embedded = true\n{key}")), "{key}");
         }
+    }
+
+    #[test]
+    fn every_helper_starts_vmms_except_the_one_that_tow_up_has_found() {
+        let starts = |keys: &[&str], variable: Option<&str>| {
+            let file = towline_settings::from_toml(&keys.join("\n")).unwrap();
+            helper_starts_vmms(&file, variable.map(Path::new))
+        };
+        let (embedded, processes) = ("embedded = true", "isolation_process = true");
+        let helper = "helper = '/helper.sock'";
+
+        for keys in [&[][..], &[embedded], &[processes], &[embedded, processes]] {
+            assert!(!starts(keys, None), "{keys:?}");
+            assert!(starts(keys, Some("/helper.sock")), "{keys:?}");
+        }
+        assert!(starts(&[helper], None));
+        assert!(starts(&[helper, embedded], None));
+        assert!(starts(&[helper, processes], None));
+        assert!(!starts(&[helper, embedded, processes], None));
     }
 
     #[test]

@@ -113,7 +113,7 @@ impl Check {
 pub async fn check(config: Option<&Config>) -> Vec<Check> {
     let vmm = config.map(|config| config.vmm).unwrap_or_default();
     let helper_socket = config.and_then(|config| config.helper.as_deref());
-    let helper_starts_vmms = config.is_some_and(|it| it.helper.is_some() && !it.embedded);
+    let helper_starts_vmms = config.is_some_and(|config| config.helper_starts_vmms);
     let mut checks = vec![kernel::architecture(), processor(), kvm(helper_starts_vmms)];
     checks.extend(vmms(vmm, config.and_then(|config| config.cloud_hypervisor.clone())));
     checks.push(landlock(config.is_some_and(|config| config.landlock_required)));

@@ -34,6 +34,8 @@ pub const TOWLINE_ACCEL: &str = "TOWLINE_ACCEL";
 pub const TOWLINE_WARM: &str = "TOWLINE_WARM";
 /// If `1`, the embedded node allows `--isolation process`. It must then run as root.
 pub const TOWLINE_ISOLATION_PROCESS: &str = "TOWLINE_ISOLATION_PROCESS";
+/// The socket of a helper through which the embedded node starts its sandboxes.
+pub const TOWLINE_HELPER: &str = "TOWLINE_HELPER";
 /// Idle timeout of connections to nodes, in seconds (3 to 30). Defaults to 30.
 pub const TOWLINE_LINK_TIMEOUT: &str = "TOWLINE_LINK_TIMEOUT";
 /// The congestion controller for data sent to nodes: `towline` (the default) or `cubic`.

@@ -4,9 +4,15 @@
 use std::path::{Path, PathBuf};
 
 use rustix::net::{AddressFamily, SocketAddrUnix, SocketType};
+use towline_sdk::env_vars;
 
 /// Returns the socket of this user's helper, if it runs.
 pub(super) fn find() -> Option<PathBuf> {
+    // The user has chosen another helper, which the node agent finds in its environment.
+    if env_vars::get(env_vars::TOWLINE_HELPER).is_some() {
+        return None;
+    }
+
     let uid = rustix::process::geteuid().as_raw();
     let socket = PathBuf::from(format!("/run/towline/users/{uid}/helper.sock"));
 

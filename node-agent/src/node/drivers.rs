@@ -33,10 +33,9 @@ pub fn prepare(config: &Config) -> anyhow::Result<QemuConfig> {
     Ok(QemuConfig { cache_dir, kernel, initramfs, accel, starter, disk_limits })
 }
 
-/// Returns the configured way to start VMM processes. The helper of an embedded node only starts
-/// `process` sandboxes.
+/// Returns the configured way to start VMM processes.
 fn starter(config: &Config) -> Starter {
-    if config.embedded { Starter::Own } else { helper_or_own(config) }
+    if config.helper_starts_vmms { helper_or_own(config) } else { Starter::Own }
 }
 
 fn helper_or_own(config: &Config) -> Starter {
