@@ -639,7 +639,8 @@ mod tests {
             let file = towline_settings::from_toml(&keys.join("\n")).unwrap();
             helper_starts_vmms(&file, variable.map(Path::new))
         };
-        let (embedded, processes) = ("embedded = true", "isolation_process = true");
+        let embedded = "embedded = true";
+        let processes = "isolation_process = true";
         let helper = "helper = '/helper.sock'";
 
         for keys in [&[][..], &[embedded], &[processes], &[embedded, processes]] {
