@@ -64,6 +64,9 @@ benchmark() {
 # Runs a test program, and fails unless it passed at least one test.
 passes() {
   "$@" --test-threads=1 --nocapture 2>&1 | tee test.log
+
+  # A test's first skip follows its name. The suite's runner judges only skips that start a line.
+  sed -n 's/^test .* \.\.\. \(SKIPPED: \)/\1/p' test.log
   grep -q '^test result: ok. [1-9]' test.log
 }
 
