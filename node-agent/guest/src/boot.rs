@@ -37,6 +37,8 @@ const PCI_MODULES: [&str; 6] = [
 ];
 /// Modules for the MMIO bus and the devices that appear only on it.
 const MMIO_MODULES: [&str; 2] = ["virtio_mmio", "virtio_console"];
+/// The directory in which each CPU has a subdirectory, from `cpu0` on.
+const CPUS: &str = "/sys/devices/system/cpu";
 const PCI_DEVICES: &str = "/sys/bus/pci/devices";
 pub(crate) const VIRTIO_VENDOR: &str = "0x1af4";
 /// Controls whether virtio drivers bind to devices automatically.
@@ -83,6 +85,8 @@ pub fn prepare() -> io::Result<()> {
         mount(what, Path::new(target), kind, flags, "")?;
     }
     open_standard_descriptors()?;
+    start_offline_cpus(Path::new(CPUS))?;
+
     let cgroup = MountFlags::NOSUID | MountFlags::NODEV | MountFlags::NOEXEC;
     mount("cgroup2", Path::new(CGROUPS), "cgroup2", cgroup, "")?;
 
@@ -108,6 +112,25 @@ pub fn prepare() -> io::Result<()> {
     bring_loopback_up()?;
     crate::workload::prepare(Path::new(CGROUPS), Path::new(crate::root::ROOT))?;
     randomise_addresses(true)
+}
+
+/// Starts the CPUs that the kernel has left offline. Under emulation, it boots on only the first.
+fn start_offline_cpus(cpus: &Path) -> io::Result<()> {
+    for number in 1_u32.. {
+        let online = cpus.join(format!("cpu{number}/online"));
+        let state = match fs::read_to_string(&online) {
+            Ok(state) => state,
+            Err(error) if error.kind() == io::ErrorKind::NotFound => break,
+            Err(error) => return Err(error),
+        };
+
+        if state.trim() == "0" {
+            fs::write(&online, "1").map_err(|error| {
+                io::Error::new(error.kind(), format!("cannot start CPU {number}: {error}"))
+            })?;
+        }
+    }
+    Ok(())
 }
 
 /// Applies [`UNWRITTEN_BYTES_MAX`] if the kernel's own limit is higher.

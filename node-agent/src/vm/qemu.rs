@@ -82,8 +82,6 @@ pub struct Qemu {
     kernel: Kernel,
     initramfs: PathBuf,
     tsc_khz: Option<u64>,
-    /// The most CPUs that a guest's kernel starts. Only tests set it.
-    online_cpus_max: Option<u32>,
     capabilities: Capabilities,
     templates: Templates,
     starter: Starter,
@@ -134,7 +132,6 @@ impl Qemu {
             kernel: config.kernel,
             initramfs: config.initramfs,
             tsc_khz: tsc::khz(),
-            online_cpus_max: None,
             capabilities: Capabilities {
                 driver: "qemu",
                 isolation: Isolation::Vm,
@@ -185,12 +182,6 @@ impl Qemu {
         };
         qemu.templates = Templates::new(&config.cache_dir, &compat_key, qemu.capabilities.snapshot);
         Ok(qemu)
-    }
-
-    /// Lets a guest's kernel start only some of its CPUs, so that a small host can test a large machine.
-    #[doc(hidden)] // internal
-    pub fn limit_online_cpus(&mut self, cpus: u32) {
-        self.online_cpus_max = Some(cpus);
     }
 
     async fn try_kvm(
@@ -415,7 +406,6 @@ impl Hypervisor for Qemu {
             kernel: files.replace_in(&self.kernel),
             initramfs: files.initramfs.clone(),
             tsc_khz: self.tsc_khz,
-            online_cpus_max: self.online_cpus_max,
             capabilities: self.capabilities.clone(),
             templates: Templates::default(),
             starter: self.starter.clone(),

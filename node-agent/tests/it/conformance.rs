@@ -18,12 +18,13 @@ mod warm;
 
 use std::time::Duration;
 
-use towline_node_agent::vm::Hypervisor;
 use towline_node_agent::vm::guest_link::GuestLink;
+use towline_node_agent::vm::{Hypervisor, VmSpec};
 use towline_proto::frame::FrameKind;
 use towline_proto::v1::{
-    ExecOpen, ExecSignal, ExecStart, ExecStarted, GuestCommand, GuestEvent, PingOpen, Shutdown,
-    StreamErrorCode, Terminal, exec_open::How, guest_command, guest_event, stream_open::Kind,
+    ExecOpen, ExecSignal, ExecStart, ExecStarted, GuestCommand, GuestConfigure, GuestEvent,
+    PingOpen, Shutdown, StreamErrorCode, Terminal, exec_open::How, guest_command, guest_event,
+    stream_open::Kind,
 };
 
 use guest::{
@@ -52,6 +53,25 @@ fn process_driver_conforms() {
     run_async(async {
         let Some(driver) = process() else { return };
         conforms(&driver, Checks::All).await;
+    });
+}
+
+/// Under emulation, the kernel boots on one CPU and the guest agent starts the others.
+#[test]
+fn commands_can_use_every_cpu_of_a_qemu_guest() {
+    run_async(async {
+        let Some(driver) = qemu().await else { return };
+        let (_guard, dir) = vm_dir();
+        let Some(layer) = guest::layer(&dir) else { return };
+        let spec = VmSpec { cpus: 3, ..guest::spec(&dir, vec![layer]) };
+        let mut guest = Guest::hello(&driver, driver.boot(&spec).await.unwrap()).await;
+        let configure = GuestConfigure { layers: 1, ..guest::configuration() };
+        guest.link.configure(&guest.vm, &configure, BOOT_TIMEOUT).await.unwrap();
+
+        let out = guest.run(&["cat", "/sys/devices/system/cpu/online", "/proc/self/status"]).await;
+
+        assert!(out.stdout.starts_with("0-2\n"), "{out:?}");
+        assert!(out.stdout.contains("Cpus_allowed_list:\t0-2\n"), "{out:?}");
     });
 }
 

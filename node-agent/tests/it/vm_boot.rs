@@ -173,11 +173,7 @@ fn vm_with_many_cpus_boots_with_seabios() {
         let padded = [vec![0; 20 << 20], std::fs::read(&config.initramfs).unwrap()].concat();
         config.initramfs = dir.join("padded.cpio");
         std::fs::write(&config.initramfs, padded).unwrap();
-        let mut driver = Qemu::new(config).await.unwrap();
-
-        // The firmware describes all CPUs, however many the kernel starts. On a host with two cores, 36
-        // running ones spin while they wait for each other, and the boot can take many minutes.
-        driver.limit_online_cpus(2);
+        let driver = Qemu::new(config).await.unwrap();
 
         // QEMU looks for its firmware in its working directory first.
         std::fs::copy("/usr/share/seabios/bios-microvm.bin", dir.join("bios-microvm.bin")).unwrap();

@@ -124,9 +124,6 @@ pub(super) fn arguments(
     args.pair("-kernel", utf8(&qemu.kernel.vmlinux)?);
 
     let mut line = kernel_command_line(qemu.tsc_khz, spec, accel);
-    if let Some(cpus) = qemu.online_cpus_max {
-        line += &format!(" maxcpus={cpus}");
-    }
     match start {
         StartMode::WithGpus(gpus) => {
             // The other firmware, qboot, reads the kernel's header from memory that older QEMU
@@ -261,6 +258,11 @@ fn kernel_command_line(tsc_khz: Option<u64>, spec: &VmSpec, accel: Accel) -> Str
             // With several processors the kernel would distrust the emulated TSC, and keep time by
             // a periodic tick of 4 ms.
             line += " tsc=reliable";
+            // The kernel patches its own code while it boots. If another processor translates that
+            // code at the same moment, QEMU before 8.1 can keep the half-patched version, and the
+            // guest hangs. So the kernel boots on one processor, and the guest agent starts the
+            // others. Without `noreplace-smp`, that would patch every lock instruction twice.
+            line += " maxcpus=1 noreplace-smp";
             // Without the TSC rate the kernel finds no timer and hangs, mostly on a busy host.
             if let Some(khz) = tsc_khz {
                 line += &format!(" tsc_early_khz={khz}");

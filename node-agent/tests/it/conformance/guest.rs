@@ -154,7 +154,7 @@ impl Guest {
         Self::hello(driver, vm).await
     }
 
-    async fn hello(driver: &dyn Hypervisor, vm: Vm) -> Self {
+    pub(crate) async fn hello(driver: &dyn Hypervisor, vm: Vm) -> Self {
         let vm = VmGuard(vm);
         let link = GuestLink::connect(&vm, SECRET, BOOT_TIMEOUT).await.unwrap();
         Self::after_hello(driver, vm, link)
