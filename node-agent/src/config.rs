@@ -298,6 +298,7 @@ struct File {
     scan_timeout_s: Option<u64>,
     landlock: Option<String>,
     helper: Option<PathBuf>,
+    helper_starts_vmms: Option<bool>,
     #[serde(default, deserialize_with = "towline_settings::field::seconds")]
     lease_s: Option<u64>,
     #[serde(default, deserialize_with = "towline_settings::field::seconds")]
@@ -368,7 +369,6 @@ impl Config {
     fn validate(file: File, path: &Path, edited: SettingsFile) -> Result<Self, String> {
         let ready_guests = ready_guests(&file)?;
         let keeps_default_pool = keeps_default_pool(&file);
-        let helper_starts_vmms = helper_starts_vmms(&file, helper_of_environment().as_deref());
         let relay = RelayChoice::read(file.relay.as_ref(), file.link_advertise.as_deref());
 
         let name = file.name.ok_or("`name` is missing")?;
@@ -386,6 +386,7 @@ impl Config {
         // An embedded node has no network link on which to save bandwidth.
         let chunk_store_mib = if file.embedded { 0 } else { CHUNK_STORE_MIB };
         let helper = file.helper.or_else(helper_of_environment);
+        let helper_starts_vmms = helper.is_some() && file.helper_starts_vmms != Some(false);
         let dir = path.with_file_name("");
         let gpus = file.gpus.map(|gpus| gpus.read(&dir, helper.is_some(), file.isolation_process));
 
@@ -511,19 +512,6 @@ fn ready_guests(file: &File) -> Result<usize, ValueError> {
     }
 }
 
-/// Returns whether the node has a helper that starts its VMMs.
-///
-/// If `tow up` finds the user's own helper, it names that in the embedded node's file. Such a helper only
-/// starts `process` sandboxes. One that the environment names starts VMMs too, as on any other node.
-fn helper_starts_vmms(file: &File, helper_of_environment: Option<&Path>) -> bool {
-    if file.helper.is_none() {
-        return helper_of_environment.is_some();
-    }
-
-    let is_users_own = file.embedded && file.isolation_process;
-    !is_users_own
-}
-
 /// Returns the helper socket from the environment, for clusters that `tow up` configures.
 fn helper_of_environment() -> Option<PathBuf> {
     Some(std::env::var_os(HELPER_VARIABLE).filter(|path| !path.is_empty())?.into())
@@ -634,23 +622,15 @@ mod tests {
     }
 
     #[test]
-    fn every_helper_starts_vmms_except_the_one_that_tow_up_has_found() {
-        let starts = |keys: &[&str], variable: Option<&str>| {
-            let file = towline_settings::from_toml(&keys.join("\n")).unwrap();
-            helper_starts_vmms(&file, variable.map(Path::new))
+    fn a_helper_starts_vmms_unless_that_is_turned_off() {
+        let starts = |keys: &str| {
+            let text = format!("{GOOD}helper = '/helper.sock'\n{keys}");
+            Config::parse(Path::new("f"), &text).unwrap().helper_starts_vmms
         };
-        let embedded = "embedded = true";
-        let processes = "isolation_process = true";
-        let helper = "helper = '/helper.sock'";
 
-        for keys in [&[][..], &[embedded], &[processes], &[embedded, processes]] {
-            assert!(!starts(keys, None), "{keys:?}");
-            assert!(starts(keys, Some("/helper.sock")), "{keys:?}");
-        }
-        assert!(starts(&[helper], None));
-        assert!(starts(&[helper, embedded], None));
-        assert!(starts(&[helper, processes], None));
-        assert!(!starts(&[helper, embedded, processes], None));
+        assert!(starts(""));
+        assert!(starts("embedded = true\nisolation_process = true"));
+        assert!(!starts("helper_starts_vmms = false"));
     }
 
     #[test]

@@ -53,6 +53,8 @@ struct NodeConfig {
     #[serde(skip_serializing_if = "Option::is_none")]
     helper: Option<PathBuf>,
     #[serde(skip_serializing_if = "Option::is_none")]
+    helper_starts_vmms: Option<bool>,
+    #[serde(skip_serializing_if = "Option::is_none")]
     nested_virtualization: Option<bool>,
     #[serde(skip_serializing_if = "Option::is_none")]
     guest_ping_s: Option<u64>,
@@ -196,6 +198,8 @@ fn node_config(layout: &Layout, listen: SocketAddr) -> anyhow::Result<NodeConfig
         accel: accel.map_or_else(|| "auto".into(), |accel| accel.to_string_lossy().into_owned()),
         warm,
         isolation_process: isolation_process || helper.is_some(),
+        // The user's own helper only starts `process` sandboxes.
+        helper_starts_vmms: helper.is_some().then_some(false),
         helper,
         nested_virtualization: user.nested_virtualization,
         guest_ping_s: user.guest_ping_s,
