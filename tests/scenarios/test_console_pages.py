@@ -259,6 +259,37 @@ class Tour(PagesTest):
                 inspect(window, f"{name}-detail", detail[1])
 
 
+@long_only
+class Tables(PagesTest):
+    """A table must also fit after a change that neither draws it again nor resizes the window."""
+
+    def wide_table(self):
+        window = self.console(site().operator, "/nodes")
+        window.page.set_viewport_size({"width": 1440, "height": 800})
+        table = window.page.locator(".table").first
+        expect(table).to_contain_text("build-1")
+        window.page.evaluate("document.fonts.ready.then(() => new Promise(requestAnimationFrame))")
+        expect(table).to_have_attribute("data-layout", "wide")
+        return table
+
+    def assert_fits_at_once(self, table, change):
+        """Measures three frames after the change, because the page's next poll would fit the table anyway."""
+        overflow = table.evaluate("""async (table) => {
+          CHANGE;
+          for (let frame = 0; frame < 3; frame++) await new Promise(requestAnimationFrame);
+          return table.scrollWidth - table.clientWidth;
+        }""".replace("CHANGE", change))
+        self.assertEqual(overflow, 0)
+        expect(table).not_to_have_attribute("data-layout", "wide")
+
+    def test_cell_that_grows_by_itself_as_a_relative_time_does(self):
+        grow = "table.querySelectorAll('td > div').forEach((it) => it.append('m'.repeat(40)))"
+        self.assert_fits_at_once(self.wide_table(), grow)
+
+    def test_card_that_narrows_as_it_does_when_a_neighbour_appears(self):
+        self.assert_fits_at_once(self.wide_table(), "table.parentElement.style.width = '200px'")
+
+
 def longest(start):
     """Returns a name of the greatest length, in the widest letter, with no place for a line break."""
     return start.ljust(63, "m")

@@ -3,7 +3,7 @@ import type { ReactNode } from "react";
 
 import type { Cursor } from "../api/cache";
 import { count } from "../format";
-import { useFit } from "./fit";
+import { keepFitted } from "./fit";
 
 export const PAGE_SIZE = 50;
 
@@ -23,11 +23,10 @@ interface TableProps<T> {
 }
 
 export function Table<T>({ name, rows, rowKey, empty, ...props }: TableProps<T>) {
-  const parent = useFit();
   if (rows.length === 0) return empty;
   const columns = props.columns.filter((column) => column !== false);
   return (
-    <div className="table" ref={parent}>
+    <div className="table" ref={keepFitted}>
       <table aria-label={name}>
         <thead>
           <tr>

@@ -1,5 +1,3 @@
-import { useEffect, useLayoutEffect, useRef } from "react";
-
 /** The layouts of a table in styles/data.css, widest first. The last one fits any width. */
 const LAYOUTS = ["wide", "tight", "stacked"];
 
@@ -11,29 +9,37 @@ function fit(element: HTMLElement, from = "wide") {
   }
 }
 
-/** Returns a reference for the parent of a table, and keeps the table within that parent. */
-export function useFit() {
-  const parent = useRef<HTMLDivElement>(null);
+/** Keeps a table within its parent. Pass it as the parent's `ref`. */
+export function keepFitted(parent: HTMLElement | null) {
+  if (!parent) return;
+
   // New data only narrows the layout, so that a live table does not switch back and forth.
-  useLayoutEffect(() => {
-    if (parent.current) fit(parent.current, parent.current.dataset.layout);
-  });
-  useEffect(() => {
-    let width = innerWidth;
-    const refit = () => {
-      if (parent.current) fit(parent.current);
-    };
-    // A phone changes the window's height while it scrolls.
-    const onResize = () => {
-      if (width !== innerWidth) refit();
-      width = innerWidth;
-    };
-    addEventListener("resize", onResize);
-    document.fonts.addEventListener("loadingdone", refit);
-    return () => {
-      removeEventListener("resize", onResize);
-      document.fonts.removeEventListener("loadingdone", refit);
-    };
-  }, []);
-  return parent;
+  const narrow = () => fit(parent, parent.dataset.layout);
+  const refit = () => fit(parent);
+  refit();
+
+  // A cell can change without the rest of its table, as a relative time does.
+  const content = new MutationObserver(narrow);
+  content.observe(parent, { subtree: true, childList: true, characterData: true });
+
+  // A card narrows when a neighbour appears. Fitting changes the size again, which an observer of
+  // sizes must leave to the next frame.
+  const size = new ResizeObserver(() => requestAnimationFrame(narrow));
+  size.observe(parent);
+
+  // A phone changes the window's height while it scrolls.
+  let width = innerWidth;
+  const onResize = () => {
+    if (width !== innerWidth) refit();
+    width = innerWidth;
+  };
+  addEventListener("resize", onResize);
+  document.fonts.addEventListener("loadingdone", refit);
+
+  return () => {
+    content.disconnect();
+    size.disconnect();
+    removeEventListener("resize", onResize);
+    document.fonts.removeEventListener("loadingdone", refit);
+  };
 }
