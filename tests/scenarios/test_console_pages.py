@@ -286,6 +286,9 @@ class Tables(PagesTest):
         grow = "table.querySelectorAll('td > div').forEach((it) => it.append('m'.repeat(40)))"
         self.assert_fits_at_once(self.wide_table(), grow)
 
+    def test_cell_that_grows_by_its_style_alone(self):
+        self.assert_fits_at_once(self.wide_table(), "table.querySelector('th').style.paddingLeft = '2000px'")
+
     def test_card_that_narrows_as_it_does_when_a_neighbour_appears(self):
         self.assert_fits_at_once(self.wide_table(), "table.parentElement.style.width = '200px'")
 

@@ -20,10 +20,15 @@ export function keepFitted(parent: HTMLElement | null) {
 
   // A cell can change without the rest of its table, as a relative time does.
   const content = new MutationObserver(narrow);
-  content.observe(parent, { subtree: true, childList: true, characterData: true });
+  content.observe(parent, {
+    subtree: true,
+    childList: true,
+    characterData: true,
+    attributes: true,
+  });
 
-  // A card narrows when a neighbour appears. Fitting changes the size again, which an observer of
-  // sizes must leave to the next frame.
+  // A card narrows when a neighbour appears. The table is fitted in the next frame, because the
+  // browser reports an error if a ResizeObserver resizes the element that it observes.
   const size = new ResizeObserver(() => requestAnimationFrame(narrow));
   size.observe(parent);
 

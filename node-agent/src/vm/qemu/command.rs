@@ -261,7 +261,8 @@ fn kernel_command_line(tsc_khz: Option<u64>, spec: &VmSpec, accel: Accel) -> Str
             // The kernel patches its own code while it boots. If another processor translates that
             // code at the same moment, QEMU before 8.1 can keep the half-patched version, and the
             // guest hangs. So the kernel boots on one processor, and the guest agent starts the
-            // others. Without `noreplace-smp`, that would patch every lock instruction twice.
+            // others. `noreplace-smp` keeps the kernel from removing its `lock` prefixes for the one
+            // processor, only to put them back for the second.
             line += " maxcpus=1 noreplace-smp";
             // Without the TSC rate the kernel finds no timer and hangs, mostly on a busy host.
             if let Some(khz) = tsc_khz {
