@@ -36,6 +36,10 @@ INVISIBLE = {"\x1b[2Jwiped\x07": "[2Jwiped", "photo\u202egnp.exe": "gnp.exe", "o
 UNPRINTABLE = re.compile("[\x00-\x08\x0b-\x1f\x7f-\x9f\u202a-\u202e\u2066-\u2069]")
 # Elements and attributes that only injected markup would create.
 INJECTED = "body :is(img[src=x], script, style, [onload], [onerror], a[href^=javascript])"
+# Lists the tables that have a vertical scroll bar of their own.
+SCROLLING_TABLES = """[...document.querySelectorAll(".table")]
+  .filter((parent) => parent.scrollHeight > parent.clientHeight)
+  .map((parent) => parent.firstChild.ariaLabel)"""
 
 
 class PagesTest(SiteTest):
@@ -227,6 +231,7 @@ class Tour(PagesTest):
                     self.assertEqual(window.accessibility_violations(), [])
                 window.screenshot(f"{name}-{theme}")
             with self.subTest(page=name):
+                self.assertEqual(window.page.evaluate(SCROLLING_TABLES), [])
                 self.assertEqual(window.cut_off(name, widths=[390, 1280]), [])
 
         inspect(owner, "sandbox", "outside.example.*gzip -k")
