@@ -49,8 +49,7 @@ pub mod bounds {
     #[doc(hidden)]
     pub use crate::compat::bounds::*;
 
-    /// Timeout for one preparation. Disks are quick, but the first scan of a local image may take a
-    /// minute.
+    /// Time without progress after which a preparation is aborted.
     pub const PREPARE_TIMEOUT: Duration = Duration::from_secs(600);
     /// Timeout from spawning the VMM to a configured guest. 20 s is slow even under emulation on a
     /// busy machine.
@@ -663,7 +662,10 @@ impl Sandbox {
 
         match self.stage.clone() {
             Stage::Preparing { .. } => {
-                let reason = timeout_message("preparing image and disks", self.prepare_timeout());
+                let reason = format!(
+                    "preparing image and disks made no progress for {} s and was aborted",
+                    self.prepare_timeout().as_secs()
+                );
                 self.kill(Cause::Failing(Failure { reason, transient: false }), cx);
             }
             Stage::Booting { .. } => {

@@ -163,7 +163,7 @@ impl Checkpoints {
             if self.missing(part)?.is_empty() {
                 continue;
             }
-            let _fetching = self.fetching.lock(part.lineage).await;
+            let _fetching = self.fetching.lock_with_progress(part.lineage, phases).await;
             while_space(&self.node.sandboxes, Box::pin(self.fetch_part(opened, part, &phase)))
                 .await?;
         }

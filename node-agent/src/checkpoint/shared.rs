@@ -89,7 +89,8 @@ impl Checkpoints {
         phases: &Phases,
     ) -> Result<(), CheckpointError> {
         // Of several sandboxes that start together, one builds the file and the others then find it.
-        let _building = self.sharing.lock(Lineage::try_from(&version.disk_id[..])?).await;
+        let lineage = Lineage::try_from(&version.disk_id[..])?;
+        let _building = self.sharing.lock_with_progress(lineage, phases).await;
         for extension in [REPAIRED, EXACT] {
             match blocking(|| fs::hard_link(self.shared_path(version, extension), link)) {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}

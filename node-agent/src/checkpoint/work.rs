@@ -3,12 +3,13 @@
 use std::collections::BTreeMap;
 use std::ops::Deref;
 use std::path::Path;
+use std::pin::pin;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::sync::{OwnedMutexGuard, Semaphore};
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 use towline_checkpoints::Progress;
 use towline_proto::v1::{CheckpointKind, TransferProgress};
 use towline_system::space::{self, NoSpace, Reservation};
@@ -17,10 +18,12 @@ use super::CheckpointError;
 
 /// Interval between checks of the free space during work whose size is unknown.
 const SPACE_INTERVAL: Duration = Duration::from_millis(100);
+/// Interval at which a job that waits for a lock checks which phase the lock's holder is in.
+const HOLDER_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The progress of one job, which passes through phases.
-#[derive(Debug, Default)]
-pub(super) struct Phases(Mutex<Progress>);
+/// The progress of one job, which passes through phases. Clones share it.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Phases(Arc<Mutex<Progress>>);
 
 impl Phases {
     /// Begins a phase.
@@ -33,6 +36,10 @@ impl Phases {
     /// Shows the progress of work that outlives the job.
     pub(super) fn show(&self, progress: &Progress) {
         *self.0.lock() = progress.clone();
+    }
+
+    fn current(&self) -> Progress {
+        self.0.lock().clone()
     }
 
     /// Passes each change of the progress to `report`, at most once per `interval`.
@@ -93,7 +100,14 @@ impl Lanes {
 
 /// One lock for each key, alive while any task wants it.
 #[derive(Debug)]
-pub(super) struct Locks<K>(Mutex<BTreeMap<K, Weak<tokio::sync::Mutex<()>>>>);
+pub(super) struct Locks<K>(Mutex<BTreeMap<K, Lock>>);
+
+#[derive(Debug, Default)]
+struct Lock {
+    mutex: Weak<tokio::sync::Mutex<()>>,
+    /// The progress of the last job that took the lock with [`Locks::lock_with_progress`].
+    holder: Phases,
+}
 
 impl<K> Default for Locks<K> {
     fn default() -> Self {
@@ -101,16 +115,41 @@ impl<K> Default for Locks<K> {
     }
 }
 
-impl<K: Ord> Locks<K> {
+impl<K: Ord + Copy> Locks<K> {
     pub(super) async fn lock(&self, key: K) -> OwnedMutexGuard<()> {
-        let lock = {
+        let mutex = {
             let mut locks = self.0.lock();
-            locks.retain(|_, lock| lock.strong_count() > 0);
-            let lock = locks.get(&key).and_then(Weak::upgrade).unwrap_or_default();
-            locks.insert(key, Arc::downgrade(&lock));
-            lock
+            locks.retain(|_, lock| lock.mutex.strong_count() > 0);
+            let lock = locks.entry(key).or_default();
+            let mutex = lock.mutex.upgrade().unwrap_or_default();
+            lock.mutex = Arc::downgrade(&mutex);
+            mutex
         };
-        lock.lock_owned().await
+        mutex.lock_owned().await
+    }
+
+    /// Takes a lock for the job of `phases`, which shows the holder's progress while it waits.
+    ///
+    /// A sandbox fails if its preparation reports no progress for some time. That would otherwise happen
+    /// to every sandbox but the first that needs a large disk.
+    pub(super) async fn lock_with_progress(&self, key: K, phases: &Phases) -> OwnedMutexGuard<()> {
+        let own_progress = phases.current();
+        let mut locking = pin!(self.lock(key));
+
+        let guard = loop {
+            if let Ok(guard) = timeout(HOLDER_INTERVAL, &mut locking).await {
+                break guard;
+            }
+            if let Some(lock) = self.0.lock().get(&key) {
+                phases.show(&lock.holder.current());
+            }
+        };
+
+        phases.show(&own_progress);
+        if let Some(lock) = self.0.lock().get_mut(&key) {
+            lock.holder = phases.clone();
+        }
+        guard
     }
 }
 
@@ -162,6 +201,29 @@ pub(super) async fn while_space<T>(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_waiting_job_shows_each_phase_of_the_holder_and_then_its_own() {
+        let locks = Locks::default();
+        let holder = Phases::default();
+        let waiter = Phases::default();
+        let own_phase = waiter.begin();
+        own_phase.add_total(1);
+        let guard = locks.lock_with_progress("disk", &holder).await;
+
+        let work = async {
+            for total_bytes in [10, 20] {
+                let phase = holder.begin();
+                phase.add_total(total_bytes);
+                sleep(HOLDER_INTERVAL * 2).await;
+                assert_eq!(waiter.current().get().total_bytes, total_bytes);
+            }
+            drop(guard);
+        };
+        let _ = tokio::join!(locks.lock_with_progress("disk", &waiter), work);
+
+        assert_eq!(waiter.current().get().total_bytes, 1);
+    }
 
     #[test]
     fn work_that_does_not_fit_is_refused_with_the_amounts() {

@@ -4,6 +4,8 @@
 //! node and is validated like any import. The same path replicates the images that the control
 //! plane assigns to this node, so that no image is lost with a node.
 
+mod fetch_lock;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -33,6 +35,7 @@ use towline_telemetry::trace;
 
 use crate::cluster::membership::Membership;
 use crate::error::chain;
+use fetch_lock::FetchLock;
 
 /// Maximum nodes tried for one image.
 const PEERS_MAX: usize = 16;
@@ -58,7 +61,7 @@ pub struct Peers {
     /// The registration of the node's session, while it has one.
     pub(crate) session: watch::Sender<Option<towline_proto::v1::NodeRegistered>>,
     /// One lock per image being fetched, alive while any task wants that image.
-    fetching: Mutex<BTreeMap<Digest, Weak<tokio::sync::Mutex<()>>>>,
+    fetching: Mutex<BTreeMap<Digest, Weak<FetchLock>>>,
 }
 
 /// An image or an artifact to fetch.
@@ -144,7 +147,12 @@ impl Peers {
 
         // Only one task fetches an image. The others find it in the store when they get the lock.
         let fetch_lock = self.fetch_lock(digest);
-        let _guard = fetch_lock.lock().await;
+        let _guard = fetch_lock.lock(&on_progress).await;
+        let on_progress = |text: String| {
+            fetch_lock.report(&text);
+            on_progress(text);
+        };
+
         let membership = self.membership().await.ok_or_else(|| {
             let reason = format!(
                 "the {what} {digest} is not on this node, and this node has no certificate"
@@ -178,7 +186,7 @@ impl Peers {
         Ok(())
     }
 
-    fn fetch_lock(&self, digest: Digest) -> Arc<tokio::sync::Mutex<()>> {
+    fn fetch_lock(&self, digest: Digest) -> Arc<FetchLock> {
         let mut fetching = self.fetching.lock();
         fetching.retain(|_, fetch_lock| fetch_lock.strong_count() > 0);
         let fetch_lock = fetching.get(&digest).and_then(Weak::upgrade).unwrap_or_default();

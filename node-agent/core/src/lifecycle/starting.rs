@@ -118,12 +118,13 @@ impl Sandbox {
         }
     }
 
+    /// Records the progress of a preparation, and restarts its timeout.
+    ///
+    /// Images and disks can have any size, and links any speed, so only a preparation that stalls is
+    /// aborted.
     pub(crate) fn set_progress(&mut self, text: String, cx: &Context<'_>) {
-        if let Stage::Preparing { deadline } = &mut self.stage {
-            // Building a disk of any size may take its time, as long as it advances.
-            if self.record.assignment.has_sources() && text != self.note {
-                *deadline = cx.now + PREPARE_TIMEOUT;
-            }
+        if matches!(self.stage, Stage::Preparing { .. }) && text != self.note {
+            self.stage = Stage::Preparing { deadline: cx.now + self.prepare_timeout() };
             self.note = text;
         }
     }

@@ -6,6 +6,7 @@ mod duties;
 mod jobs;
 mod large_shapes;
 mod lifecycle;
+mod preparing;
 mod properties;
 mod restores;
 mod sleep;
