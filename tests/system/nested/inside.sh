@@ -61,6 +61,19 @@ benchmark() {
     --cold-runs "$1" --warm-runs "$1" --fork-runs "$2")
 }
 
+# Hides the large directories that no test needs. The nested node scans only about 200 entries of the
+# local image per second, so a test would otherwise time out on a machine with many packages.
+shrink_local_image() {
+  while read -r dir; do
+    case $dir in
+      */*-linux-gnu | */modules | */perl* | */python3.*) continue ;;
+    esac
+    if [ -d "$dir" ] && ! mountpoint -q "$dir"; then
+      mount -t tmpfs -o mode=755 hidden "$dir"
+    fi
+  done </opt/nested/large-directories
+}
+
 # Runs a test program, and fails unless it passed at least one test.
 passes() {
   "$@" --test-threads=1 --nocapture 2>&1 | tee test.log
@@ -114,12 +127,14 @@ part_snapshots() {
 }
 
 part_lifecycle() {
+  shrink_local_image
   passes ./offline.sh setpriv --reuid $user --regid $user --clear-groups \
     ./end-to-end-tests --exact isolation::vm_sandbox_lifecycle
   grep -q 'driver: cloud-hypervisor' test.log
 }
 
 part_ready_guests() {
+  shrink_local_image
   passes as_user ./end-to-end-tests --exact ready::claimed_ready_guest_is_an_ordinary_sandbox
 }
 
@@ -133,6 +148,7 @@ enter_project() {
 
 # A VM that keeps writing continues after a checkpoint and after a hibernation, and is then restored.
 part_checkpoints() {
+  shrink_local_image
   enter_project
   export TOWLINE_WARM=off
   tow() { as_user /opt/nested/tow "$@"; }
@@ -211,6 +227,7 @@ part_qemu() {
 
 # One VMM's user cannot open the other's files, inside or outside its own mount namespace.
 part_isolation() {
+  shrink_local_image
   enter_project
   for name in one other; do
     as_user /opt/nested/tow create --quiet --no-sync --image local --name $name \

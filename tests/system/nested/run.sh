@@ -66,6 +66,9 @@ done
 . "$here/../../setup/machines.sh"
 root="" busybox_image "$work/bring/busybox"
 cp "$bin/towline-guest-agent-static" "$here/inside.sh" "$here/../../setup/offline.sh" "$work/bring/"
+# inside.sh hides these directories. Counting their entries there would take minutes.
+du --inodes --summarize --threshold=500 /usr/include /usr/lib/* /usr/local/*/* /usr/share/* /usr/src /opt/* \
+  2>/dev/null | cut -f 2 >"$work/bring/large-directories"
 # The nested guests use the same guest kernel.
 cp -a "$cache/kernels" "$work/bring/cache/"
 "$tow" cp "$work/bring" nested:/opt/nested

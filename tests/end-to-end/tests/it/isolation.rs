@@ -36,6 +36,17 @@ const PROCESSES: [(&str, &str); 3] = [
     ("process", "towline-process-sandbox"),
 ];
 
+/// A Perl script that counts in `/var/tmp/tick`. It starts no processes, because in a nested VM that takes
+/// so much of the one emulated CPU that the node misses its heartbeats.
+const TICKS: &str = r#"
+for (my $tick = 1; ; $tick++) {
+    open(TICK, ">", "/var/tmp/next-tick") or die $!;
+    print TICK "$tick\n";
+    close(TICK) and rename("/var/tmp/next-tick", "/var/tmp/tick") or die $!;
+    select(undef, undef, undef, 0.5);
+}
+"#;
+
 /// A Perl script that blocks until its sandbox is forked, and records the notification.
 const WAITS_FOR_FORK: &str = r#"
 # inotify_init, inotify_add_watch and read on x86-64.
@@ -310,9 +321,7 @@ impl Sandbox<'_> {
             assert!(refused.err().contains("process"), "{}", refused.err());
             return;
         }
-        let tick = "i=0; while :; do i=$((i+1)); echo $i > /var/tmp/.t; mv /var/tmp/.t /var/tmp/tick; \
-                    sleep 0.5; done";
-        for argv in [["sh", "-c", tick], ["perl", "-e", WAITS_FOR_FORK]] {
+        for argv in [["perl", "-e", TICKS], ["perl", "-e", WAITS_FOR_FORK]] {
             let exec = ["exec", "--no-sync", "-d", "it", "--"].into_iter().chain(argv);
             self.cluster.tow(exec.collect::<Vec<_>>()).finish(SHORT).ok();
         }
@@ -372,7 +381,7 @@ impl Sandbox<'_> {
         self.cluster.tow(["rm", "copy-1", "copy-2"]).finish(BOOT).ok();
         self.check_fork_killed();
         // The brackets keep the pattern from matching this shell.
-        self.exec("it", "pkill -f 'mv /var/tmp/[.]t' || true");
+        self.exec("it", "pkill -f 'next-[t]ick' || true");
     }
 
     /// Kills the node agent during a fork. The source must resume, and the fork must either run or
