@@ -8,6 +8,9 @@ use rustix::process::{Pid, Signal, kill_process};
 use towline_node_helper::client::Helper;
 use towline_node_helper::protocol::Name;
 
+use crate::cluster::SHORT;
+use crate::run::wait_for;
+
 /// A process of a cluster.
 #[derive(Debug, Clone)]
 pub struct Process {
@@ -87,6 +90,16 @@ impl Process {
         }
     }
 
+    /// Sends SIGSTOP, and waits until it has taken effect.
+    ///
+    /// The kernel hands the signal to one thread, and the other threads keep working until that one
+    /// gets a CPU. On a busy machine, a server can answer requests in that time.
+    #[track_caller]
+    pub fn suspend(&self) {
+        self.signal(Signal::STOP);
+        wait_for("a process to stop", SHORT, || are_all_threads_stopped(self.pid).then_some(()));
+    }
+
     /// Sends SIGKILL.
     pub fn kill(&self) {
         match (&self.name, helper()) {
@@ -103,6 +116,15 @@ impl Process {
         let zombie = stat.rsplit(") ").next().is_some_and(|rest| rest.starts_with('Z'));
         !zombie && !self.started.is_empty() && start_time(self.pid) == self.started
     }
+}
+
+/// Returns whether every thread of a process is stopped.
+fn are_all_threads_stopped(pid: i32) -> bool {
+    let threads = std::fs::read_dir(format!("/proc/{pid}/task")).expect("the process exists");
+    threads.flatten().all(|thread| {
+        let status = std::fs::read_to_string(thread.path().join("status")).unwrap_or_default();
+        status.lines().any(|line| line.starts_with("State:\tT"))
+    })
 }
 
 /// Returns field 22 of `/proc/PID/stat`, or nothing if the process does not exist.
