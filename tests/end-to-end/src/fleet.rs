@@ -14,6 +14,7 @@ use serde_json::Value;
 use crate::Cluster;
 use crate::cluster::{ACCEL, BOOT, DISK_CAPACITY, SHORT, share_all_but_images};
 use crate::lan::Lan;
+use crate::process::send_signal;
 use crate::run::{Finished, Running, wait_for};
 
 /// The location of a node relative to the client.
@@ -134,7 +135,7 @@ impl Fleet {
     /// Sends a signal to a server.
     pub fn signal(&self, name: &str, signal: rustix::process::Signal) {
         let pid = rustix::process::Pid::from_child(&self.processes()[name]);
-        rustix::process::kill_process(pid, signal).expect("the server is running");
+        send_signal(pid, signal).expect("the server is running");
     }
 
     /// Returns a server's data directory.

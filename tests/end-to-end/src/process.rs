@@ -86,18 +86,8 @@ impl Process {
     pub fn signal(&self, signal: Signal) {
         if !self.started.is_empty() && start_time(self.pid) == self.started {
             // The process may exit between the check and the signal, which is harmless.
-            let _gone = Pid::from_raw(self.pid).map(|pid| kill_process(pid, signal));
+            let _gone = Pid::from_raw(self.pid).map(|pid| send_signal(pid, signal));
         }
-    }
-
-    /// Sends SIGSTOP, and waits until it has taken effect.
-    ///
-    /// The kernel hands the signal to one thread, and the other threads keep working until that one
-    /// gets a CPU. On a busy machine, a server can answer requests in that time.
-    #[track_caller]
-    pub fn suspend(&self) {
-        self.signal(Signal::STOP);
-        wait_for("a process to stop", SHORT, || are_all_threads_stopped(self.pid).then_some(()));
     }
 
     /// Sends SIGKILL.
@@ -118,9 +108,22 @@ impl Process {
     }
 }
 
+/// Sends a signal. For SIGSTOP, also waits until the process has stopped.
+///
+/// The kernel hands SIGSTOP to one thread, and the other threads keep working until that one gets
+/// a CPU. On a busy machine, a server could otherwise answer a test's next request in that time.
+pub(crate) fn send_signal(pid: Pid, signal: Signal) -> rustix::io::Result<()> {
+    kill_process(pid, signal)?;
+    if signal == Signal::STOP {
+        wait_for("a process to stop", SHORT, || are_all_threads_stopped(pid).then_some(()));
+    }
+    Ok(())
+}
+
 /// Returns whether every thread of a process is stopped.
-fn are_all_threads_stopped(pid: i32) -> bool {
-    let threads = std::fs::read_dir(format!("/proc/{pid}/task")).expect("the process exists");
+fn are_all_threads_stopped(pid: Pid) -> bool {
+    let directory = format!("/proc/{}/task", pid.as_raw_nonzero());
+    let threads = std::fs::read_dir(directory).expect("the process exists");
     threads.flatten().all(|thread| {
         let status = std::fs::read_to_string(thread.path().join("status")).unwrap_or_default();
         status.lines().any(|line| line.starts_with("State:\tT"))

@@ -202,7 +202,7 @@ fn sigterm_ends_exec_while_the_node_does_not_answer() {
     let tow = project.start("exec box", "echo >started; sleep 600");
     wait_for_file(&project.folder.join("started"));
     let node = project.cluster.process(&["towline-node-agent", "--config"]);
-    node.suspend();
+    node.signal(Signal::STOP);
     signal(&tow, Signal::TERM);
     let done = tow.finish(SHORT);
     node.signal(Signal::CONT);
