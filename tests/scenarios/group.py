@@ -27,6 +27,9 @@ class Group(Cluster):
             self.start(name)
 
         self.log_in_with_secret("root")
+        if size > 1:
+            # Many requests are refused while a member is still joining.
+            self.leader()
 
     @staticmethod
     def urls_from(port, size):
@@ -52,18 +55,6 @@ class Group(Cluster):
         self.write_node(server, link, self.secret_file("node"), name=name, metrics_listen=self.add_metrics_target())
         self.start(server)
         self.until_node_is_ready(name, 60)
-
-    def create_pool(self, *words):
-        """Creates a pool. Newer settings, such as prices, are refused until each member's version is known."""
-        if len(self.endpoints) > 1:
-            self.leader()
-
-        def create():
-            done = self.operator.tow("pool", "create", *words, check=False)
-            assert not done.returncode or "is of an older version" in done.err, done.err
-            return not done.returncode
-
-        wait_for("the members' versions", create)
 
     def user(self, name):
         token = self.operator.tow("token", "create", "--name", name).out

@@ -25,8 +25,7 @@ class ScaledGroup(Group):
         self.machines: set[str] = set()
         super().__init__(port)
 
-        # This also waits for the members' versions. A node that joined earlier would lack jobs for a moment.
-        self.create_pool(POOL, *pool_flags)
+        self.operator.tow("pool", "create", POOL, *pool_flags)
 
         self.board = self.root / "board"
         self.board.mkdir()

@@ -19,7 +19,7 @@ class PricedGroup(Group):
     def __init__(self, test, port, size):
         super().__init__(port, size, metrics=True)
         test.addCleanup(lambda: [self.kill(name) for name in self.servers])
-        self.create_pool("paid", "--default", "--cpu-price=3600")
+        self.operator.tow("pool", "create", "paid", "--default", "--cpu-price=3600")
 
         self.write_node("node", f"127.0.0.1:{port + 20}", self.secret_file("node"), name="n1", pool="paid")
         self.start("node")

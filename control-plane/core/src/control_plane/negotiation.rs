@@ -109,22 +109,31 @@ impl ControlPlane {
     /// Replicates the versions that members advertise, so that they are known after a leader change
     /// or while a member is down.
     pub(super) fn record_peer_versions(&mut self) {
-        if !self.ticks.is_multiple_of(SCAN_INTERVAL_TICKS) {
-            return;
-        }
+        let is_scan_due = self.ticks.is_multiple_of(SCAN_INTERVAL_TICKS);
 
-        let own = self.config.member;
         for member in self.state.members.present() {
-            let advertised =
-                if member.id == own { Some(VERSION) } else { self.replica.version_of(member.id) };
-            let Some(advertised) = advertised else { continue };
+            // Newer requests are refused while a new member has no version, so its first version does
+            // not wait for the next scan.
+            let is_new = member.understands == 0;
+            if !is_scan_due && !is_new {
+                continue;
+            }
 
-            let understands = advertised.max(DEFAULT_PEER_VERSION);
-            if understands != member.understands.max(DEFAULT_PEER_VERSION) {
+            if let Some(understands) = self.unrecorded_version(member) {
                 let name = member.name.clone();
                 let set = v1::SetMemberCommand { name, understands, ..Default::default() };
                 self.pending.push((Waiter::Internal, internal(What::SetMember(set))));
             }
         }
+    }
+
+    /// Returns the version that a member advertises, if the state records a different one.
+    pub(crate) fn unrecorded_version(&self, member: &v1::MemberRecord) -> Option<u32> {
+        let is_own = member.id == self.config.member;
+        let advertised = if is_own { VERSION } else { self.replica.version_of(member.id)? };
+
+        let advertised = advertised.max(DEFAULT_PEER_VERSION);
+        let recorded = member.understands.max(DEFAULT_PEER_VERSION);
+        (advertised != recorded).then_some(advertised)
     }
 }

@@ -50,7 +50,8 @@ pub(crate) fn role_in(group: &ConfState, id: u64) -> MemberRole {
     }
 }
 
-/// Returns the next step, if one is needed and safe.
+/// Returns the next step, if one is needed and safe. A learner without an entry in `progress` is not
+/// promoted.
 pub(crate) fn next_step(
     wanted: &Members,
     group: &ConfState,

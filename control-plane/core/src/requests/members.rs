@@ -18,9 +18,20 @@ impl ControlPlane {
         if self.changing > self.applied {
             return;
         }
+
+        // Operators and scripts take a member that votes as one that has finished joining. Newer
+        // requests are refused until its version is recorded, so its promotion waits for that.
         let members = &self.state.members;
         let group = self.replica.group();
-        match next_step(members, &group, &self.replica.progress(), self.config.member) {
+        let mut progress = self.replica.progress();
+        for member in members.present() {
+            let is_learner = role_in(&group, member.id) == MemberRole::Learner;
+            if is_learner && self.unrecorded_version(member).is_some() {
+                progress.remove(&member.id);
+            }
+        }
+
+        match next_step(members, &group, &progress, self.config.member) {
             // If Raft rejects the change, the next tick proposes it again.
             Some(MembershipAction::Change(change)) => {
                 self.changing = self.replica.change_group(&change).unwrap_or(self.changing);

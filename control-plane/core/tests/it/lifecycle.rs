@@ -1,6 +1,7 @@
 //! Drains that a node starts itself, members that replace themselves, and the key ring.
 #![expect(clippy::unwrap_used, reason = "a test's helpers fail the test")]
 
+use towline_control_core::raft::command::VERSION;
 use towline_control_core::{Answer, Input, Refusal, RefusalKind, Request, Role, SessionId};
 use towline_proto::v1::{self, DrainAction, MemberRole};
 
@@ -83,6 +84,39 @@ fn a_member_replaces_its_silent_predecessor_once_under_a_new_id() {
     join(&mut world, "m1", b"third key", true).expect_err("the leader is alive");
     let wanted: Vec<_> = world.core.state().members.iter().map(|it| it.wanted()).collect();
     assert_eq!(wanted, [MemberRole::Voter, MemberRole::Removed, MemberRole::Voter]);
+}
+
+/// Returns the role and the recorded version of the second member.
+fn newcomer(world: &World) -> (MemberRole, u32) {
+    let member = world.core.members().remove(1);
+    (member.role(), member.record.unwrap().understands)
+}
+
+#[test]
+fn a_new_member_votes_only_after_its_version_is_recorded() {
+    // The leader checks versions periodically, so the member first responds at each point of a period.
+    for ticks_before_response in 0..20 {
+        let mut world = World::new();
+        let id = join(&mut world, "m2", b"first key", false).unwrap();
+        for _ in 0..ticks_before_response {
+            world.input(Input::Tick);
+        }
+        assert_eq!(newcomer(&world), (MemberRole::Learner, 0));
+
+        world.input(Input::Received(v1::RaftMessage {
+            kind: 9, // MsgHeartbeatResponse
+            to: 1,
+            from: id,
+            term: world.core.term(),
+            understands: VERSION,
+            ..Default::default()
+        }));
+        world.input(Input::Tick);
+        assert_eq!(newcomer(&world), (MemberRole::Learner, VERSION), "{ticks_before_response}");
+
+        world.input(Input::Tick);
+        assert_eq!(newcomer(&world), (MemberRole::Voter, VERSION), "{ticks_before_response}");
+    }
 }
 
 #[test]
