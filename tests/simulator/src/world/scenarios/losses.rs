@@ -1,8 +1,8 @@
 //! Scenarios in which a node with copies of checkpoints fails or is lost.
 
 use towline_control_core::{Request, StorageRequest};
-use towline_proto::v1::Desired;
 use towline_proto::v1::report_checkpoint_request::Outcome as Report;
+use towline_proto::v1::{Desired, RestoreSandboxRequest};
 
 use super::{Outcome, Scenario, disk_content, passes, record};
 use crate::event::Event;
@@ -168,4 +168,55 @@ fn is_report_about(event: &Event, checkpoint_id: &[u8]) -> bool {
     let Event::Call { asked, .. } = event else { return false };
     let Request::Storage(StorageRequest::Report(report)) = &asked.1 else { return false };
     report.checkpoint_id == checkpoint_id
+}
+
+#[test]
+fn a_named_disk_gains_no_false_copy_from_a_checkpoint_that_was_lost() {
+    passes(restore_of_a_lost_checkpoint());
+}
+
+fn restore_of_a_lost_checkpoint() -> Outcome {
+    // A node without an inventory keeps its copies on record when it returns after being declared lost.
+    let mut scenario = Scenario::with_storage(|setup| setup.has_inventory = false)?;
+    scenario.create_writer(0)?;
+    let node = scenario.node_of(0);
+
+    // The disk's content gets a second copy, but the writer's checkpoint does not.
+    let lost_checkpoint = scenario.checkpoint(0)?;
+    let content = disk_content(&scenario.world);
+    let end_ms = scenario.world.now + 10_000;
+    while scenario.world.now < end_ms && record(&scenario.world, &content).holders.len() < 2 {
+        while scenario.world.queue.take(|event| is_opening(event, &lost_checkpoint)).is_some() {}
+        scenario.world.advance().map_err(|what| scenario.world.failure(&what))?;
+    }
+    assert_eq!(record(&scenario.world, &content).holders.len(), 2);
+
+    // An empty machine replaces the node. It stays on record only for the checkpoint, as its last holder.
+    scenario.fail_all_copies(true);
+    scenario.fail_node(node, DESTROY, 1000)?;
+    scenario.wait_until("the machine is replaced", |world| !world.losses.is_in_progress())?;
+    scenario
+        .wait_until("the disk has one copy", |world| record(world, &content).holders.len() == 1)?;
+    assert_eq!(record(&scenario.world, &lost_checkpoint).holders.len(), 1);
+
+    // The sandbox's disk cannot be built, so its next checkpoint passes that holder on to the disk.
+    let restore = RestoreSandboxRequest {
+        idempotency_key: b"restore the lost one".to_vec(),
+        id: scenario.sandbox(0).1.id.clone(),
+        checkpoint_id: lost_checkpoint,
+        discard: true,
+    };
+    scenario.world.send_as_keeper(&Request::Storage(StorageRequest::Restore(restore)));
+    scenario.wait(3000)?;
+    scenario.checkpoint(0)?;
+    assert_eq!(record(&scenario.world, &content).holders.len(), 2);
+
+    scenario.fail_all_copies(false);
+    scenario.finish()
+}
+
+fn is_opening(event: &Event, checkpoint_id: &[u8]) -> bool {
+    let Event::Call { asked, .. } = event else { return false };
+    let Request::Storage(StorageRequest::Open(open)) = &asked.1 else { return false };
+    open.checkpoint_id == checkpoint_id
 }

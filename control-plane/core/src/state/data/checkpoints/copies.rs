@@ -84,6 +84,29 @@ impl State {
         }
     }
 
+    /// Tells the only holder of `source` to check the named disks' contents that it is a holder of.
+    ///
+    /// A sandbox whose disk is not built yet passes the holders of its source on to the disks that it
+    /// writes. The last holder stays on record even if it has lost its copy, so without this check a
+    /// disk could count a copy that does not exist.
+    pub(super) fn recheck_inherited_holder(&mut self, source: &Checkpoint, changes: &mut Changes) {
+        let [holder] = source.holders.as_slice() else { return };
+        if !self.has_revised_rules() {
+            return;
+        }
+
+        for part in &source.parts {
+            let Some(disk) = self.disks.find(&part.disk_id) else { continue };
+            let Some(content) = self.checkpoints.find(&disk.checkpoint_id) else { continue };
+            if content.holders.contains(holder) && !content.fetchers.contains(holder) {
+                let content_id = content.id.clone();
+                self.edit_checkpoint(&content_id, changes, |content| {
+                    content.fetchers.push(holder.clone());
+                });
+            }
+        }
+    }
+
     /// Tells a node to check all of its copies, and to fetch what is missing. Its name may have
     /// passed to a machine with an empty disk. It remains a holder meanwhile, because its copy may
     /// be the last.

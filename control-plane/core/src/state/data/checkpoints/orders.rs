@@ -406,6 +406,7 @@ impl State {
                 share_content(checkpoint, &content);
             });
             self.became_ready(&order.id, &sandbox, PeerChoice::Best, changes);
+            self.recheck_inherited_holder(&content, changes);
         }
         Ok(())
     }
