@@ -112,8 +112,8 @@ impl ControlPlane {
         let is_scan_due = self.ticks.is_multiple_of(SCAN_INTERVAL_TICKS);
 
         for member in self.state.members.present() {
-            // Newer requests are refused while a new member has no version, so its first version does
-            // not wait for the next scan.
+            // A member without a recorded version counts as the oldest release, which makes the cluster
+            // refuse many requests. Its version is therefore checked on every tick.
             let is_new = member.understands == 0;
             if !is_scan_due && !is_new {
                 continue;

@@ -19,8 +19,9 @@ impl ControlPlane {
             return;
         }
 
-        // Operators and scripts take a member that votes as one that has finished joining. Newer
-        // requests are refused until its version is recorded, so its promotion waits for that.
+        // Until a new member's version is recorded, the cluster refuses requests that older versions
+        // do not support. Operators and scripts assume that a voter has finished joining, so such a
+        // learner is left out of `progress`, which delays its promotion.
         let members = &self.state.members;
         let group = self.replica.group();
         let mut progress = self.replica.progress();

@@ -84,7 +84,7 @@ impl State {
         }
     }
 
-    /// Tells the only holder of `source` to check the named disks' contents that it is a holder of.
+    /// If `source` has only one holder, tells that node to check its copies of the named disks in it.
     ///
     /// A sandbox whose disk is not built yet passes the holders of its source on to the disks that it
     /// writes. The last holder stays on record even if it has lost its copy, so without this check a
