@@ -464,6 +464,7 @@ impl World {
         if self.setup.has_storage {
             self.ledger.follow(index, core.state())?;
             self.rollbacks.follow(&self.ledger.state, &mut self.situations)?;
+            self.sleep.forget_unreported_stops(&self.ledger.state);
         }
         self.check_rights(member, index)
     }

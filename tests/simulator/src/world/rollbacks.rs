@@ -237,6 +237,7 @@ impl World {
 
         self.note_rollback_of_rights(backup_index);
         self.forget_undelivered_stops();
+        self.sleep.follow_rollback(&state);
         self.operator.follow_rollback(&state);
         let index = self.ledger.roll_back(state.clone(), &owed.epochs);
         self.rollbacks.owed = Some(owed);

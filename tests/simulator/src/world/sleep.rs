@@ -5,13 +5,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use towline_control_core::{Answer, Refusal, Request};
+use towline_control_core::{Answer, Refusal, Request, State};
 use towline_node_core::{Assignment, Effect as NodeEffect, Input as NodeInput, Run};
 use towline_proto::ids::SandboxId;
 use towline_proto::v1::Desired;
 
 use super::{Event, World};
-use crate::ledger::sandboxes;
+use crate::ledger::{sandbox_in, sandboxes};
 use crate::node::MemoryImage;
 use crate::situations::Situation;
 
@@ -26,6 +26,8 @@ pub(super) struct SleepHistory {
     stopped_at: BTreeMap<Vec<u8>, u64>,
     /// The latest generation that a start of each sandbox has expected.
     started_at: BTreeMap<Vec<u8>, u64>,
+    /// The sandboxes that run according to a restored backup, and whose record is still the backup's.
+    running_in_backup: BTreeSet<SandboxId>,
 }
 
 impl SleepHistory {
@@ -46,6 +48,30 @@ impl SleepHistory {
             let latest = self.stopped_at.entry(sandbox.id.clone()).or_default();
             *latest = sandbox.generation.max(*latest);
         }
+    }
+
+    /// Notes the sandboxes whose stop, if there was one, the `recovered` state lacks.
+    pub(super) fn follow_rollback(&mut self, recovered: &State) {
+        let running = sandboxes(recovered).filter(|(_, sandbox)| sandbox.desired().is_up());
+        self.running_in_backup = running.map(|(id, _)| id).collect();
+    }
+
+    /// Forgets the stops that a recovery loses, because the nodes that know of them have not reported.
+    ///
+    /// If its node misses the hold, a sandbox that is restored or replaced on the loss of its node goes
+    /// straight from the backup's record to a new placement. Any other change of that record comes from
+    /// a report, and must keep the stop.
+    pub(super) fn forget_unreported_stops(&mut self, state: &State) {
+        let Some(recovery) = &state.recovery else { return };
+        self.running_in_backup.retain(|id| {
+            let Some(sandbox) = sandbox_in(state, *id) else { return false };
+
+            let is_placed_again = sandbox.epoch >= recovery.generation;
+            if is_placed_again {
+                self.stopped_at.remove(&sandbox.id);
+            }
+            sandbox.generation == recovery.generation
+        });
     }
 }
 

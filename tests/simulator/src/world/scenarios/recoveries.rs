@@ -260,6 +260,52 @@ fn roll_back_without_node(scenario: &mut Scenario) -> Outcome {
     Ok(())
 }
 
+/// Takes a backup of a restorable sandbox that runs, and then stops the sandbox.
+fn stop_after_backup() -> Outcome<Scenario> {
+    let mut scenario = Scenario::with_storage(|setup| setup.has_sleep = true)?;
+    scenario.create(0, restorable(Content::Empty))?;
+    scenario.wait(6000)?;
+    scenario.act(BACKUP)?;
+
+    scenario.act(Action::Sandbox(0, Use::SetDesired(Desired::Stopped)))?;
+    scenario.wait(3000)?;
+    assert!(scenario.sandbox(0).1.has_ended());
+    Ok(scenario)
+}
+
+#[test]
+fn a_stop_is_lost_if_the_only_node_that_knows_of_it_misses_the_recovery() {
+    passes(unreported_stop());
+}
+
+fn unreported_stop() -> Outcome {
+    let mut scenario = stop_after_backup()?;
+    roll_back_without_node(&mut scenario)?;
+
+    // The record tells the owner why the sandbox runs again.
+    let status = scenario.sandbox(0).1.storage.clone().unwrap_or_default();
+    assert!(status.restored.is_some_and(|restored| !restored.lost_node.is_empty()));
+    scenario.finish()
+}
+
+#[test]
+fn a_stop_that_was_reported_after_a_recovery_survives_the_loss_of_its_node() {
+    passes(reported_stop());
+}
+
+fn reported_stop() -> Outcome {
+    let mut scenario = stop_after_backup()?;
+    scenario.roll_back()?;
+    scenario.wait(15_000)?;
+
+    let node = scenario.node_of(0);
+    scenario.fail_node(node, NodeFault::Partition, 100_000)?;
+    scenario.wait(80_000)?;
+    assert!(scenario.sandbox(0).1.epoch > 1, "the sandbox must have been restored");
+    assert_eq!(scenario.sandbox(0).1.desired(), Desired::Stopped);
+    scenario.finish()
+}
+
 #[test]
 fn a_named_disk_keeps_its_content_when_a_recovery_undoes_its_unmounting() {
     passes(roll_back_past_unmounting());
