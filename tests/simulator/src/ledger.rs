@@ -429,6 +429,7 @@ impl Ledger {
                     self.new_placement(origin, sandbox_in(&before, id), sandbox, &before);
                 self.placements.insert((id, sandbox.epoch), placement);
             }
+            self.follow_unbuilt_clones(id, sandbox);
             self.follow_arrival(id, sandbox, state)?;
         }
 

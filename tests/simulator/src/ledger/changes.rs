@@ -119,6 +119,29 @@ impl Ledger {
         expected
     }
 
+    /// Lets the clones of a sandbox whose disk is not built yet have what a later writer has written.
+    ///
+    /// A recovery can turn a mount that a change has added for writing into a clone. If the sandbox has
+    /// not run since that change, a move gives it the disk's latest content, as it does for any new clone.
+    pub(super) fn follow_unbuilt_clones(&mut self, id: SandboxId, sandbox: &v1::Sandbox) {
+        if !sandbox.awaits_disk() {
+            return;
+        }
+
+        // Go back through the placements that have written nothing, to those that added the mounts.
+        let mut epoch = sandbox.epoch;
+        while let Some(placement) = self.placements.get_mut(&(id, epoch))
+            && placement.written.is_none()
+        {
+            for mount in mounts_of(sandbox).iter().filter(|mount| mount.clone) {
+                if let Some(bounds) = placement.fresh.get_mut(&mount.disk_id) {
+                    bounds.most = None;
+                }
+            }
+            epoch = placement.previous;
+        }
+    }
+
     /// Returns the bounds of the mounts that a disk with the spec `source` lacks in their present
     /// life. They get the latest content of their named disks, which a writer may have continued.
     pub(super) fn mounts_without_source(

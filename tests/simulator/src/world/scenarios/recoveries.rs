@@ -239,6 +239,43 @@ fn missing_writer() -> Outcome {
     Ok(())
 }
 
+#[test]
+fn a_writer_that_a_recovery_demotes_before_its_first_start_moves_like_a_new_clone() {
+    passes(move_of_demoted_writer());
+}
+
+fn move_of_demoted_writer() -> Outcome {
+    let mut scenario = Scenario::with_storage(|_| {})?;
+    scenario.create(0, NewSandbox::default())?;
+    scenario.act(Action::Sandbox(0, Use::SetDesired(Desired::Stopped)))?;
+    scenario.wait(3000)?;
+    scenario.act(BACKUP)?;
+
+    // The sandbox stays stopped, so its node does not build the disk with the new mount.
+    let mount = Edit { mount: Some((0, MountEdit::Write)), ..Edit::default() };
+    scenario.act(Action::Sandbox(0, Use::Change(mount)))?;
+    scenario.wait(5000)?;
+    assert!(scenario.sandbox(0).1.awaits_disk());
+
+    // Another sandbox takes over the named disk while the first one's node is away.
+    scenario.fail_node(scenario.node_of(0), NodeFault::Partition, 100_000)?;
+    scenario.roll_back()?;
+    scenario.wait(70_000)?;
+    scenario.create_writer(1)?;
+    scenario.wait(3000)?;
+    scenario.checkpoint(1)?;
+    scenario.wait(40_000)?;
+
+    let (_, demoted) = scenario.sandbox(0);
+    assert!(demoted.spec.as_ref().is_some_and(|spec| spec.disk_mounts()[0].clone));
+    let moved_epoch = demoted.epoch + 1;
+    scenario.act(Action::Sandbox(0, Use::Move(None)))?;
+    scenario.wait(5000)?;
+    scenario.act(Action::Sandbox(0, Use::SetDesired(Desired::Running)))?;
+    scenario.wait_until_running(0, moved_epoch)?;
+    scenario.finish()
+}
+
 /// Returns a sandbox that is restored on another node when its own does not respond.
 fn restorable(content: Content) -> NewSandbox {
     NewSandbox {
