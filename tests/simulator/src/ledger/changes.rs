@@ -119,7 +119,7 @@ impl Ledger {
         expected
     }
 
-    /// Lets the clones of a sandbox whose disk is not built yet have what a later writer has written.
+    /// Allows a sandbox's clones to have newer records of their named disks, until its disk is built.
     ///
     /// A recovery can turn a mount that a change has added for writing into a clone. If the sandbox has
     /// not run since that change, a move gives it the disk's latest content, as it does for any new clone.

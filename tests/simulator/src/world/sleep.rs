@@ -50,7 +50,7 @@ impl SleepHistory {
         }
     }
 
-    /// Notes the sandboxes whose stop, if there was one, the `recovered` state lacks.
+    /// Notes the sandboxes that run according to a restored backup. They may have been stopped since.
     pub(super) fn follow_rollback(&mut self, recovered: &State) {
         let running = sandboxes(recovered).filter(|(_, sandbox)| sandbox.desired().is_up());
         self.running_in_backup = running.map(|(id, _)| id).collect();
@@ -58,9 +58,9 @@ impl SleepHistory {
 
     /// Forgets the stops that a recovery loses, because the nodes that know of them have not reported.
     ///
-    /// If its node misses the hold, a sandbox that is restored or replaced on the loss of its node goes
-    /// straight from the backup's record to a new placement. Any other change of that record comes from
-    /// a report, and must keep the stop.
+    /// If a node does not report within the grace period, its sandboxes with `--on-node-loss restore` or
+    /// `replace` are placed elsewhere, as the backup describes them. Their stops are then lost. In every
+    /// other case the stop must survive.
     pub(super) fn forget_unreported_stops(&mut self, state: &State) {
         let Some(recovery) = &state.recovery else { return };
         self.running_in_backup.retain(|id| {
