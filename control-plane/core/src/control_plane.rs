@@ -381,8 +381,8 @@ impl ControlPlane {
             return;
         }
 
-        for set in self.scheduling.liveness.transitions(&self.state, self.now.mono_ms) {
-            self.pending.push((Waiter::Internal, internal(What::SetNodeState(set))));
+        for (node, set) in self.scheduling.liveness.transitions(&self.state, self.now.mono_ms) {
+            self.pending.push((Waiter::Liveness(node), internal(What::SetNodeState(set))));
         }
 
         self.confirm_heartbeats();
@@ -510,6 +510,7 @@ impl ControlPlane {
         let mut waiters = Vec::new();
         let mut commands = Vec::new();
         let mut bytes = 0;
+        let mut batches = Vec::new();
         let cluster_version = self.cluster_version();
         for (waiter, command) in std::mem::take(&mut self.pending) {
             // A member that does not support a command would halt on it.
@@ -532,7 +533,7 @@ impl ControlPlane {
 
             let is_full = commands.len() >= BATCH_COMMANDS_MAX || bytes + size > BATCH_BYTES_MAX;
             if is_full && !commands.is_empty() {
-                self.propose(std::mem::take(&mut waiters), std::mem::take(&mut commands), effects);
+                batches.push((std::mem::take(&mut waiters), std::mem::take(&mut commands)));
                 bytes = 0;
             }
             bytes += size;
@@ -541,7 +542,8 @@ impl ControlPlane {
         }
 
         if !commands.is_empty() {
-            self.propose(waiters, commands, effects);
+            batches.push((waiters, commands));
+            self.propose(batches, effects);
         }
     }
 
@@ -563,23 +565,32 @@ impl ControlPlane {
         self.replica.read_index(self.reads.context);
     }
 
-    fn propose(&mut self, waiters: Vec<Waiter>, commands: Vec<Command>, effects: &mut Vec<Effect>) {
-        let notes = self.recorder().audit_notes(&waiters, &commands);
-        let refusal = match self.redirect_to_leader() {
-            Some(refusal) => refusal,
-            None => {
-                match self.replica.propose(command::encode_audited(self.time_ms(), commands, notes))
-                {
-                    Ok(position) => return self.proposals.add(position, waiters),
-                    Err(_) => Refusal::unavailable(
-                        "the control plane has too much uncommitted work: try again shortly",
-                    ),
+    /// Proposes each batch of commands as one entry.
+    ///
+    /// A command may rely on those before it, as the end of a node's offers does on the offers. Once a
+    /// batch is refused, the later ones are therefore refused too, even if Raft has room for them.
+    fn propose(&mut self, batches: Vec<(Vec<Waiter>, Vec<Command>)>, effects: &mut Vec<Effect>) {
+        let mut refusal = self.redirect_to_leader();
+
+        for (waiters, commands) in batches {
+            let notes = self.recorder().audit_notes(&waiters, &commands);
+            if refusal.is_none() {
+                let entry = command::encode_audited(self.time_ms(), commands, notes);
+                if let Ok(position) = self.replica.propose(entry) {
+                    self.proposals.add(position, waiters);
+                    continue;
                 }
             }
-        };
 
-        for waiter in waiters {
-            self.fail(waiter, &refusal, effects);
+            // Raft refuses proposals during a transfer of leadership, and while many are uncommitted.
+            let refusal = refusal.get_or_insert_with(|| {
+                Refusal::unavailable(
+                    "the control plane is busy, or is changing its leader: try again shortly",
+                )
+            });
+            for waiter in waiters {
+                self.fail(waiter, refusal, effects);
+            }
         }
     }
 
@@ -596,6 +607,15 @@ impl ControlPlane {
                 self.sessions.close(session);
                 effects.push(Effect::EndSession(session, refusal.clone()));
             }
+            Waiter::RecoveryReport(session) => {
+                // The node repeats its reports in its next session. That does not help a command that
+                // is too large, or too new for some member.
+                if refusal.kind == RefusalKind::Unavailable {
+                    self.sessions.close(session);
+                    effects.push(Effect::EndSession(session, refusal.clone()));
+                }
+            }
+            Waiter::Liveness(node) => self.scheduling.liveness.proposal_failed(node),
             Waiter::Replace(replacement) => self.scheduler().replacement_settled(&replacement),
             Waiter::Leave(id, room) => self.scheduler().eviction_settled(id, room),
             Waiter::Scale => self.scheduling.autoscaler.settled(),

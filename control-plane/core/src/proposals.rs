@@ -26,6 +26,11 @@ pub(crate) enum Waiter {
     Observed(SessionId, u64),
     /// A node's registration.
     Open(SessionId),
+    /// A report that a node makes once per session after a recovery: a sandbox that it offers, the end
+    /// of its offers, or its rights.
+    RecoveryReport(SessionId),
+    /// The leader's finding that a node has stopped responding, or responds again.
+    Liveness(NodeId),
     /// The leader's rescheduling of a sandbox.
     Replace(Replacement),
     /// The leader's eviction of a sandbox, with the reservation on its target node.
@@ -34,7 +39,8 @@ pub(crate) enum Waiter {
     Scale,
     /// The leader's step of a run set, with its reservation.
     RunSet(RunSetId, Option<(NodeId, Resources)>),
-    /// An internal command whose result is discarded.
+    /// An internal command whose result is discarded. Raft may refuse it while the leader stays the
+    /// same, so it must be one that is decided again, or that accompanies a request.
     Internal,
 }
 

@@ -228,7 +228,7 @@ impl ControlPlane {
             Waiter::Leave(id, room) => self.scheduler().eviction_settled(id, room),
             Waiter::Scale => self.scheduling.autoscaler.settled(),
             Waiter::RunSet(id, room) => self.scheduler().step_settled(id, room, result.map(drop)),
-            Waiter::Internal => {}
+            Waiter::RecoveryReport(_) | Waiter::Liveness(_) | Waiter::Internal => {}
         }
     }
 

@@ -149,6 +149,6 @@ impl ControlPlane {
         }
 
         let command = v1::AdoptSandboxCommand { node_id, node_epoch, sandbox: Some(sandbox) };
-        self.pending.push((Waiter::Internal, internal(What::AdoptSandbox(command))));
+        self.pending.push((Waiter::RecoveryReport(id), internal(What::AdoptSandbox(command))));
     }
 }

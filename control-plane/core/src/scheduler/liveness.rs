@@ -23,6 +23,9 @@ const LOST_MS: u64 = LEASE_MS + LEASE_MS / 1000 + LEASE_MARGIN.as_secs() * 1000;
 /// assumed.
 const PARTITION_RATIO: usize = 3;
 
+/// A node, and the command that changes its state.
+type Transition = (NodeId, SetNodeStateCommand);
+
 fn effective_timeout(silence_ms: u64) -> u64 {
     if is_planted(Planted::LeaseIgnored) { 2000 } else { silence_ms }
 }
@@ -70,13 +73,19 @@ impl Liveness {
         self.invalidate();
     }
 
+    /// Notes that a node's transition has not reached the log, so that the next scan repeats it.
+    pub(crate) fn proposal_failed(&mut self, node: NodeId) {
+        self.proposed.remove(&node);
+        self.invalidate();
+    }
+
     fn silence_ms(&self, node: NodeId, mono_ms: u64) -> u64 {
         let last_ms = self.last_heartbeat_ms.get(&node).copied().unwrap_or(0);
         mono_ms.saturating_sub(last_ms.max(self.leader_since_ms))
     }
 
-    /// Returns the state transitions to propose now. Each is returned once.
-    pub(crate) fn transitions(&mut self, state: &State, mono_ms: u64) -> Vec<SetNodeStateCommand> {
+    /// Returns the state transitions to propose now. Each is returned once, unless it fails.
+    pub(crate) fn transitions(&mut self, state: &State, mono_ms: u64) -> Vec<Transition> {
         if mono_ms < self.next_scan_ms {
             debug_assert_eq!(self.clone().scan(state, mono_ms), [], "a scan was due");
             return Vec::new();
@@ -84,7 +93,7 @@ impl Liveness {
         self.scan(state, mono_ms)
     }
 
-    fn scan(&mut self, state: &State, mono_ms: u64) -> Vec<SetNodeStateCommand> {
+    fn scan(&mut self, state: &State, mono_ms: u64) -> Vec<Transition> {
         let mut transitions = Vec::new();
         let mut longest_ms = 0;
         self.silent.clear();
@@ -115,12 +124,13 @@ impl Liveness {
             if self.proposed.insert(id, (node.epoch, to)) == Some((node.epoch, to)) {
                 continue;
             }
-            transitions.push(SetNodeStateCommand {
+            let command = SetNodeStateCommand {
                 node_id: id.to_vec(),
                 expect_epoch: node.epoch,
                 state: to.into(),
                 disk_pressure: None,
-            });
+            };
+            transitions.push((id, command));
         }
 
         // No node can time out before the one that has been silent for the longest.

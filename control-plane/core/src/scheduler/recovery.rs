@@ -33,10 +33,10 @@ impl Scheduler<'_> {
             let limit_ms =
                 if is_reported { GRACE_PERIOD_MS.start() } else { GRACE_PERIOD_MS.end() };
             if self.now.mono_ms - began_ms >= *limit_ms {
-                self.propose_recovery_step(Step::EndHold(true), 0);
+                self.propose_recovery_step(Waiter::Internal, Step::EndHold(true), 0);
             }
         } else if is_reported || self.time_ms() >= recovery.since_ms + RECOVERY_LIFE_MS {
-            self.propose_recovery_step(Step::Complete(true), 0);
+            self.propose_recovery_step(Waiter::Internal, Step::Complete(true), 0);
         }
     }
 
@@ -50,7 +50,7 @@ impl Scheduler<'_> {
 
         let node_epoch =
             if cluster_version(self.state) >= REVISED_RULES { session.epoch } else { 0 };
-        self.propose_recovery_step(Step::OffersEnded(node), node_epoch);
+        self.propose_recovery_step(Waiter::RecoveryReport(id), Step::OffersEnded(node), node_epoch);
     }
 
     /// Proposes to adopt the rights that a node has stored.
@@ -73,11 +73,12 @@ impl Scheduler<'_> {
 
         let node_id = session.node.to_vec();
         let command = v1::AdoptRightsCommand { node_id, node_epoch: session.epoch, rights };
-        self.pending.push((Waiter::Internal, internal(v1::command::What::AdoptRights(command))));
+        let command = internal(v1::command::What::AdoptRights(command));
+        self.pending.push((Waiter::RecoveryReport(id), command));
     }
 
-    fn propose_recovery_step(&mut self, step: Step, node_epoch: u64) {
+    fn propose_recovery_step(&mut self, waiter: Waiter, step: Step, node_epoch: u64) {
         let command = v1::AdvanceRecoveryCommand { step: Some(step), node_epoch };
-        self.pending.push((Waiter::Internal, storage_command(What::AdvanceRecovery(command))));
+        self.pending.push((waiter, storage_command(What::AdvanceRecovery(command))));
     }
 }

@@ -6,6 +6,7 @@
 mod losses;
 mod planted;
 mod recoveries;
+mod resignations;
 
 use towline_control_core::State;
 use towline_proto::ids::SandboxId;
@@ -158,6 +159,12 @@ impl Scenario {
                 .all(|checkpoint| checkpoint.holders.len() == 2)
         })?;
         Ok(id)
+    }
+
+    fn add_member(&mut self) -> Outcome {
+        self.act(Action::Operator(Operate::ChangeMembers(0)))?;
+        self.wait_until("the member has joined", |world| world.operator.is_done())?;
+        self.wait(5000)
     }
 
     /// Restores the newest backup.

@@ -65,12 +65,6 @@ impl Scenario {
         self.world.leader_index().expect("there is a leader")
     }
 
-    fn add_member(&mut self) -> Outcome {
-        self.act(Action::Operator(Operate::ChangeMembers(0)))?;
-        self.wait_until("the member has joined", |world| world.operator.is_done())?;
-        self.wait(5000)
-    }
-
     /// Waits for an event, and takes it out of the queue.
     fn intercept(&mut self, is_wanted: impl Fn(&Event) -> bool) -> Outcome<Event> {
         self.wait_until("the event is due", |world| world.queue.contains(&is_wanted))?;
