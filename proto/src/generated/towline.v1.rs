@@ -3434,6 +3434,10 @@ pub struct Recovery {
     /// other unknown node may have served a project before. Empty in a cluster without dedicated nodes.
     #[prost(string, repeated, tag = "13")]
     pub enrolled_nodes: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The ids of the sandboxes that were created in a data-loss window and have been removed since,
+    /// oldest removal first. A node that was cut off may still offer them.
+    #[prost(bytes = "vec", repeated, tag = "14")]
+    pub removed_sandboxes: ::prost::alloc::vec::Vec<::prost::alloc::vec::Vec<u8>>,
 }
 /// Something that a recovery could not adopt as it was.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -274,9 +274,11 @@ pub(super) fn of_recovery(recovery: &v1::Recovery) -> Feature {
         backup_revision,
         has_reported_rights: _,
         enrolled_nodes,
+        removed_sandboxes,
     } = recovery;
 
     Feature::Adoption
+        .max(Feature::RevisedRules.when(!removed_sandboxes.is_empty()))
         .max(Feature::DedicatedNodes.when(!enrolled_nodes.is_empty()))
         .max(Feature::AdoptedRights.when(*backup_revision != 0))
         .max(newest(notes.iter().map(of_note)))

@@ -700,3 +700,27 @@ fn recovered_control_plane_adopts_lost_sandboxes() {
     world.input(Input::Forgotten(SESSION, Box::new(other)));
     assert_eq!(world.core.state().sandboxes.len(), 4);
 }
+
+#[test]
+fn a_sandbox_that_was_removed_after_a_recovery_is_not_adopted_after_the_next_one() {
+    let mut world = World::new();
+    let backup = world.core.state().clone();
+    world.now += 1000;
+    let lost = world.create("lost", 1000).unwrap();
+    let desired = world.directives().into_iter().find_map(|directive| match directive {
+        Directive::Desired(desired) if desired.sandbox_id == lost.id => Some(desired),
+        _ => None,
+    });
+    let offer = Box::new(v1::ForgottenSandbox { desired, ..Default::default() });
+
+    crate::enrollment::recover(&mut world, backup);
+    world.input(Input::Forgotten(SESSION, offer.clone()));
+    let deleted = world.set(&lost.id, Desired::Deleted).unwrap();
+    world.report(&deleted, Phase::Gone);
+    assert_eq!(world.core.state().sandboxes.len(), 0);
+
+    let backup = world.core.state().clone();
+    crate::enrollment::recover(&mut world, backup);
+    world.input(Input::Forgotten(SESSION, offer));
+    assert_eq!(world.core.state().sandboxes.len(), 0);
+}

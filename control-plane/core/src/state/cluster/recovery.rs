@@ -97,6 +97,7 @@ impl State {
         let until_ms = now_ms.saturating_add(CLOCK_SKEW_MS);
         self.forgotten.push(DataLossWindow { from_ms: self.now_ms, until_ms, generation });
         let nodes: Vec<Vec<u8>> = self.nodes.iter().map(|(id, _)| id.to_vec()).collect();
+        let earlier = self.recovery.take().unwrap_or_default();
         self.recovery = Some(v1::Recovery {
             generation,
             since_ms: now_ms,
@@ -105,6 +106,7 @@ impl State {
             awaited_inventories: nodes.clone(),
             awaited_rights: nodes,
             backup_revision,
+            removed_sandboxes: earlier.removed_sandboxes,
             ..Default::default()
         });
 

@@ -406,3 +406,28 @@ fn roll_back_past_growth() -> Outcome {
     assert!(scenario.sandbox(0).1.spec.as_ref().is_some_and(|spec| spec.docker.is_some()));
     scenario.finish()
 }
+
+#[test]
+fn a_removed_sandbox_is_not_adopted_again_from_a_late_node() {
+    passes(late_offer_of_removed_sandbox());
+}
+
+fn late_offer_of_removed_sandbox() -> Outcome {
+    // A first recovery adopts the sandbox, which is newer than the backup.
+    let mut scenario = Scenario::with_storage(|_| {})?;
+    scenario.act(BACKUP)?;
+    scenario.wait(1000)?;
+    scenario.create(0, restorable(Content::Empty))?;
+    scenario.roll_back()?;
+    scenario.wait(20_000)?;
+
+    // After a second one, it continues on another node, and is removed there.
+    scenario.act(BACKUP)?;
+    roll_back_without_node(&mut scenario)?;
+    let (id, _) = scenario.sandbox(0);
+    scenario.remove(0)?;
+
+    scenario.finish()?;
+    assert_eq!(scenario.state().sandboxes.get(id), None);
+    Ok(())
+}

@@ -22,6 +22,8 @@ use crate::state::{ApplyResult, Changes, State};
 
 /// Driver name of an adopted sandbox that has run but reports no driver.
 const UNKNOWN_DRIVER: &str = "unknown";
+/// Maximum number of ids in `Recovery.removed_sandboxes`.
+const REMOVED_MAX: usize = 10_000;
 
 /// A sandbox as its node has it.
 pub(super) struct Offer {
@@ -84,9 +86,11 @@ impl State {
                 .recovery
                 .iter()
                 .all(|recovery| recovery.awaited_offers.contains(&adopt.node_id));
+        let was_removed =
+            self.recovery.iter().any(|it| it.removed_sandboxes.contains(&id.to_vec()));
 
         match self.sandbox(id.as_bytes()).cloned() {
-            None if self.may_have_forgotten(id) && is_first_offer => {
+            None if self.may_have_forgotten(id) && is_first_offer && !was_removed => {
                 self.adopt_new(&offer, changes)?;
             }
             None => changes.displaced.push(offer.removal()),
@@ -95,6 +99,20 @@ impl State {
             Some(_) => {}
         }
         Ok(ApplyResult::Nothing)
+    }
+
+    /// Records the removal of a sandbox that would otherwise look like one that the backup lacks, if a
+    /// late node offered an earlier placement of it.
+    pub(in crate::state) fn remember_removal(&mut self, id: SandboxId) {
+        if !self.has_revised_rules() || !self.may_have_forgotten(id) {
+            return;
+        }
+
+        let Some(recovery) = &mut self.recovery else { return };
+        if recovery.removed_sandboxes.len() >= REMOVED_MAX {
+            recovery.removed_sandboxes.remove(0);
+        }
+        recovery.removed_sandboxes.push(id.to_vec());
     }
 
     fn adopt_new(&mut self, offer: &Offer, changes: &mut Changes) -> Result<(), Refusal> {

@@ -146,5 +146,6 @@ impl State {
         sandbox.observed = Some(observed.clone());
         changes.sandboxes.insert(id);
         changes.removed.push(sandbox);
+        self.remember_removal(id);
     }
 }
