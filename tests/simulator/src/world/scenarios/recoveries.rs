@@ -431,3 +431,37 @@ fn late_offer_of_removed_sandbox() -> Outcome {
     assert_eq!(scenario.state().sandboxes.get(id), None);
     Ok(())
 }
+
+#[test]
+fn a_checkpoint_of_an_unbuilt_disk_gets_the_copy_that_a_search_finds() {
+    // The checkpoint must be taken while the node searches for its source, and the delays decide that.
+    for seed in 1..=10 {
+        passes(checkpoint_during_search(seed));
+    }
+}
+
+fn checkpoint_during_search(seed: u64) -> Outcome {
+    let mut scenario = Scenario::with_storage(|setup| setup.seed = seed)?;
+    scenario.create(0, NewSandbox { checkpoint_every_s: 4, ..NewSandbox::default() })?;
+    scenario.act(Action::Sandbox(0, Use::SetDesired(Desired::Stopped)))?;
+    scenario.wait(6000)?;
+
+    // The change gives the sandbox a new source, of which its node is never told.
+    scenario.fail_all_copies(true);
+    let mount = Edit { mount: Some((0, MountEdit::Toggle)), ..Edit::default() };
+    scenario.act(Action::Sandbox(0, Use::Change(mount)))?;
+    scenario.wait_until("the sandbox is changed", |world| {
+        sandboxes(&world.ledger.state).any(|(_, sandbox)| sandbox.epoch > 1)
+    })?;
+    scenario.fail_node(scenario.node_of(0), NodeFault::Reboot, 20_000)?;
+
+    scenario.wait(1000)?;
+    scenario.act(BACKUP)?;
+    scenario.roll_back()?;
+    scenario.fail_all_copies(false);
+    scenario.finish()?;
+
+    let (_, sandbox) = scenario.sandbox(0);
+    assert!(scenario.state().is_protected(sandbox));
+    Ok(())
+}

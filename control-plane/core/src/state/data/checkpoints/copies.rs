@@ -4,6 +4,7 @@
 //! scan repeats failed requests, and replaces the copies of nodes that leave.
 
 use std::cmp::Reverse;
+use std::collections::BTreeSet;
 
 use towline_proto::ids::NodeId;
 use towline_proto::v1::{self, Checkpoint, CheckpointKind, CheckpointState, NodeRecord};
@@ -104,6 +105,42 @@ impl State {
                     content.fetchers.push(holder.clone());
                 });
             }
+        }
+    }
+
+    /// Makes a node that has found the content of a checkpoint a holder of each other record that has
+    /// the same content and no holder.
+    ///
+    /// After a recovery, a checkpoint has no holder while a node searches its store for it. A record
+    /// that takes over its content in that time inherits none, and nobody searches for that record.
+    pub(super) fn share_found_copy(
+        &mut self,
+        found: &Checkpoint,
+        node: &[u8],
+        changes: &mut Changes,
+    ) {
+        if !self.has_revised_rules() {
+            return;
+        }
+
+        let is_found = |part: &v1::CheckpointPart| {
+            found.parts.iter().any(|other| other.manifest == part.manifest)
+        };
+        let lineages = found.parts.iter().map(|part| &part.lineage);
+        let related = lineages.filter_map(|it| self.checkpoints.by_lineage.get(it)).flatten();
+        let ids: BTreeSet<Vec<u8>> = related
+            .filter_map(|id| self.checkpoints.get(*id))
+            .filter(|other| other.holders.is_empty() && !other.in_bucket)
+            .filter(|other| other.parts.iter().all(is_found))
+            .filter(|other| self.node_serves(node, &other.project))
+            .map(|other| other.id.clone())
+            .collect();
+
+        for id in ids {
+            self.edit_checkpoint(&id, changes, |checkpoint| {
+                checkpoint.fetchers.retain(|fetcher| fetcher != node);
+                checkpoint.holders.push(node.to_vec());
+            });
         }
     }
 

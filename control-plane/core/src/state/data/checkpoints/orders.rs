@@ -281,10 +281,13 @@ impl State {
                 self.edit_checkpoint(&checkpoint.id, changes, |checkpoint| {
                     checkpoint.fetchers.retain(|fetcher| *fetcher != node);
                     if !checkpoint.holders.contains(&node) {
-                        checkpoint.holders.push(node);
+                        checkpoint.holders.push(node.clone());
                     }
                     checkpoint.problem.clear();
                 });
+                if checkpoint.holders.is_empty() {
+                    self.share_found_copy(&checkpoint, &node, changes);
+                }
             }
             Some(Outcome::Failed(why)) if fetches => {
                 let problem = bounded(format!("node `{name}` could not fetch a checkpoint: {why}"));
