@@ -13,7 +13,7 @@ use crate::world::World;
 
 /// The kind of the Raft message that tells a successor to start an election.
 const TIMEOUT_NOW: u32 = 14;
-/// More than the time after which a leader gives an attempt up.
+/// Long enough for the leader to give up its last attempt.
 const ATTEMPT_MS: u64 = 5000;
 
 impl Scenario {
